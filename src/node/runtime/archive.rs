@@ -272,7 +272,7 @@ impl HistoryThread {
                 let state = || node.replica.read_intact().unwrap_or_else(|broken| resume_unwind(Box::new(broken)));
                 let snapshot = || state().base_snapshot();
                 let tick = || upkeep.tick(archive, &now, || snapshot().finish(), &|| node.pressure.pause_background());
-                if !is_at_rest {
+                if !is_at_rest || is_short {
                     let bytes = node.io.history.estimated_write_bytes();
                     if let Err(error) = node.watchdog.run_timed(DiskOperation::History, bytes, tick) {
                         tracing::warn!(%error, "the upkeep of the history failed; trying again later");

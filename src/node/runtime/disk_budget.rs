@@ -161,12 +161,13 @@ impl DiskBudget {
 
     fn space_with(&self, free: u64, size: u64) -> ArchiveSpace {
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        let size = size.min(DISK_BYTES_MAX);
+        // The store stays within the budget, so it needs no more of a larger disk.
+        let size = size.min(DISK_BYTES_MAX).min(self.bytes.unwrap_or(u64::MAX));
         let for_store = (size / 4).max(2 * FREE_BYTES_MIN + self.rewrite_bytes.load(Relaxed));
         let of_disk = signed(free) - signed(FREE_BYTES_MIN + for_store);
         let of_setting = self.usage().map_or(i64::MAX, |(used, max)| signed(max - max / 4) - signed(used));
         let next = self.checkpoint_bytes.load(Relaxed).max(self.base_bytes.load(Relaxed));
-        let kept_bytes = size.min(self.bytes.unwrap_or(u64::MAX)) / KEPT_FRACTION;
+        let kept_bytes = size / KEPT_FRACTION;
         ArchiveSpace { spare_bytes: of_disk.min(of_setting).saturating_sub(signed(next)), kept_bytes }
     }
 }
@@ -187,4 +188,21 @@ fn bytes_in(dir: &Path) -> u64 {
         entry.metadata().map_or(0, |file| if file.is_dir() { bytes_in(&entry.path()) } else { 512 * file.blocks() })
     };
     dir.read_dir().into_iter().flatten().flatten().map(bytes).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_with_a_budget_keeps_no_more_of_the_disk_free_than_its_store_can_use() {
+        let is_short = |budget_mib: Option<u64>, free_mib: u64| {
+            let budget = DiskBudget::new(None, budget_mib.map(|mib| mib << 20)).unwrap();
+            budget.space_with(free_mib << 20, 252 << 30).spare_bytes < 0
+        };
+        let verdicts = |budget_mib| [100, 300, 1_000, 2_000].map(|free_mib| is_short(budget_mib, free_mib));
+        assert_eq!(verdicts(Some(64)), [true, false, false, false]);
+        assert_eq!(verdicts(Some(2_000)), [true, true, false, false]);
+        assert_eq!(verdicts(None), [true, true, true, false]);
+    }
 }

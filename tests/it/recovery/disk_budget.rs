@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Launch, eventually, files};
+use crate::harness::{Cluster, Launch, Node, eventually, files, stays};
 
 /// Adds a file, so that the directory takes this share of 64 MiB.
 fn fill_to(dir: &Path, percent: f64, name: &str) {
@@ -16,42 +17,56 @@ fn fill_to(dir: &Path, percent: f64, name: &str) {
     fs::write(dir.join(name), noise).unwrap();
 }
 
-#[tokio::test]
-async fn old_history_yields_first_then_old_checkpoints_and_never_the_newest_or_a_manual_one() {
-    let cluster = Cluster::empty().await;
+fn history_bytes(dir: &Path) -> u64 {
+    files::below(&dir.join("history")).iter().flat_map(fs::metadata).map(|it| it.len()).sum()
+}
+
+/// The ids of the full checkpoints, the oldest first.
+async fn full_checkpoints(node: &Node) -> Vec<Value> {
+    let all = node.http.get("/v1/checkpoints").await.ok()["items"].as_array().unwrap().clone();
+    Vec::from_iter(all.iter().rev().filter(|view| view["parent"] == Value::Null).map(|view| view["id"].clone()))
+}
+
+/// Starts a node with much history, a manual checkpoint and two scheduled ones. Also returns their ids.
+async fn with_history_and_checkpoints(cluster: &Cluster) -> (Node, Vec<Value>) {
     let mut node = cluster.next("redb").with("--disk-budget=64MiB").start().await;
-    let dir = node.launch.data_dir.clone();
-    let bytes =
-        |part: &str| files::below(&dir.join(part)).iter().flat_map(fs::metadata).map(|it| it.len()).sum::<u64>();
     let noise = String::from_iter((0..25_000).map(|_| format!("{:016x}", rand::random::<u64>())));
     for n in 0..24 {
         node.http.put("notes/a", json!({ "text": format!("{n}{noise}") })).await.ok();
     }
     let mut ids = vec![node.http.post("/v1/checkpoints", json!({})).await.ok()["id"].clone()];
-    let http = node.http.clone();
-    let full_ones = async || {
-        let all = http.get("/v1/checkpoints").await.ok()["items"].as_array().unwrap().clone();
-        Vec::from_iter(all.iter().rev().filter(|view| view["parent"] == Value::Null).map(|view| view["id"].clone()))
-    };
     // The first scheduled checkpoint after a start is a full one.
     node.launch.more.push("--checkpoint-every=1s".to_owned());
     for _ in 0..2 {
         node.stop().await;
         node.restart().await;
-        eventually("a scheduled checkpoint", &full_ones, |now| now.len() > ids.len()).await;
-        ids = full_ones().await;
+        eventually("a scheduled checkpoint", async || full_checkpoints(&node).await, |now| now.len() > ids.len()).await;
+        ids = full_checkpoints(&node).await;
     }
     node.stop().await;
     node.launch.more.pop();
     node.restart().await;
-    assert!(bytes("history") > 8 << 20);
+    assert!(history_bytes(&node.launch.data_dir) > 8 << 20);
+    (node, ids)
+}
 
-    fill_to(&dir, 78.0, "first");
-    eventually("less history", async || bytes("history"), |bytes| *bytes < 4 << 20).await;
-    assert_eq!(full_ones().await, ids);
+/// Takes so much space that the history must shrink, and checks that this is enough.
+async fn only_the_history_yields(node: &Node, ids: &[Value]) {
+    let dir = &node.launch.data_dir;
+    fill_to(dir, 78.0, "first");
+    eventually("less history", async || history_bytes(dir), |bytes| *bytes < 4 << 20).await;
+    stays(Duration::from_millis(500), async || assert_eq!(full_checkpoints(node).await, ids)).await;
+}
+
+#[tokio::test]
+async fn old_history_yields_first_then_old_checkpoints_and_never_the_newest_or_a_manual_one() {
+    let cluster = Cluster::empty().await;
+    let (node, mut ids) = with_history_and_checkpoints(&cluster).await;
+    let dir = node.launch.data_dir.clone();
+    only_the_history_yields(&node, &ids).await;
     fill_to(&dir, 90.0, "second");
     ids.remove(1);
-    eventually("fewer checkpoints", &full_ones, |now| *now == ids).await;
+    eventually("fewer checkpoints", async || full_checkpoints(&node).await, |now| *now == ids).await;
     node.http.put("notes/b", json!({})).await.ok();
 
     fill_to(&dir, 105.0, "third");
@@ -70,6 +85,15 @@ async fn old_history_yields_first_then_old_checkpoints_and_never_the_newest_or_a
 }
 
 #[tokio::test]
+#[ignore = "slow: waits until the node is idle"]
+async fn the_history_of_an_idle_node_yields_first_too() {
+    let cluster = Cluster::empty().await;
+    let (node, ids) = with_history_and_checkpoints(&cluster).await;
+    stays(Duration::from_secs(25), async || assert!(history_bytes(&node.launch.data_dir) > 8 << 20)).await;
+    only_the_history_yields(&node, &ids).await;
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn the_only_base_of_the_history_yields_to_writes() {
     let cluster = Cluster::start(1).await;
@@ -81,8 +105,7 @@ async fn the_only_base_of_the_history_yields_to_writes() {
     node.stop().await;
     node.restart().await;
     let dir = &node.launch.data_dir;
-    let bytes =
-        async || files::below(&dir.join("history")).iter().flat_map(fs::metadata).map(|it| it.len()).sum::<u64>();
+    let bytes = async || history_bytes(dir);
     assert!(bytes().await > 6 << 20);
     fill_to(dir, 103.0, "other");
     eventually("less history", &bytes, |bytes| *bytes < 1 << 20).await;

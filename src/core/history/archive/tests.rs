@@ -440,6 +440,20 @@ fn history_that_leaves_no_room_for_a_base_is_deleted_and_begins_again() {
 }
 
 #[test]
+fn history_that_waits_for_missing_ops_still_yields_at_once_when_space_is_short() {
+    let mut host = Host::new(FOREVER, 30);
+    host.live.clock.set(WRITER, 40);
+    host.tick(310);
+    let bytes = host.upkeep.bytes;
+    host.upkeep.space = Some(ArchiveSpace { spare_bytes: -1, kept_bytes: 0 });
+    for ms in [320, 330] {
+        host.tick(ms);
+        assert!(host.upkeep.is_shrinking, "the node would delete a checkpoint instead");
+    }
+    assert!(host.view().bytes() < bytes);
+}
+
+#[test]
 fn frequent_gaps_do_not_multiply_a_large_base() {
     let mut host = Host::new(FOREVER, 0);
     let mut peer = Host::new(FOREVER, 0);

@@ -230,6 +230,7 @@ impl ArchiveUpkeep {
         self.unmerged_bytes = groups.iter().flatten().map(|segment| segment.index.raw_bytes()).sum();
         if let Some(segment) = self.removable_future_segment(view, HybridTime::end_of_ms(now.wall_ms)) {
             segment.retire();
+            self.is_shrinking = self.bytes as u64 > self.bytes_max();
             return Ok(());
         }
         let horizon = self.new_horizon(view, now);
@@ -281,7 +282,10 @@ impl ArchiveUpkeep {
             if is_due {
                 self.gap_closed_ms = Some(now.mono_ms);
             }
-            return is_due;
+            // A history that is too large can shrink only at a base, so it does not wait for the missing ops.
+            if is_due || self.bytes as u64 <= self.bytes_max() {
+                return is_due;
+            }
         }
         let is_later = |ops: &&Arc<Segment>| {
             start.is_none() || !view.base_contains(start, &view.live_part_of(&ops.summary.covered))

@@ -130,9 +130,8 @@ impl CheckpointWriter {
         let newest_full = series.scheduled().into_iter().find(|view| view.parent.is_none());
         if self.every.is_some() && newest_full.is_some_and(|view| view.bytes > 2 * state_bytes) {
             series.chain = None;
-            if self.create(node, series, Origin::Schedule, None).await.is_ok() {
-                self.delete_while_space_is_short(node, series).await;
-            }
+            // The old one goes at the next report of a shortage, which comes after the history has yielded.
+            let _ = self.create(node, series, Origin::Schedule, None).await;
         }
     }
 
