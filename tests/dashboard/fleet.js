@@ -15,6 +15,8 @@ import { chromium } from 'playwright-core';
 // This limit only ends a hang. On a busy host, the heal of 5,500 conflicts alone can take more than 20 s.
 const WAIT_MS = 120_000;
 const SUBPATH = '/ops/folkmoot';
+/** After a failure, the page and the nodes get this long to say what they show. */
+const EXPLAIN_MS = 10_000;
 
 /** Runs `test` with `{ nodes, page, proxy, open }`. Fails if a page throws an error or breaks its security policy. */
 export async function withFleet(count, test) {
@@ -34,7 +36,10 @@ export async function withFleet(count, test) {
     page.on('pageerror', (error) => errors.push(error.stack));
     page.on('console', (line) => /Content Security|Trusted/.test(line.text()) && errors.push(line.text()));
     page.on('request', (request) => request.url().startsWith(proxy.url) || errors.push(`loads ${request.url()}`));
-    await test({ nodes, page, proxy, open: (address) => open(page, address) });
+    await test({ nodes, page, proxy, open: (address) => open(page, address) }).catch(async (failure) => {
+      console.error(failure);
+      throw new Error(await explain(failure, nodes, page, errors));
+    });
     assert.deepEqual(errors, []);
   } finally {
     await browser?.close();
@@ -42,6 +47,23 @@ export async function withFleet(count, test) {
     cluster.kill('SIGINT');
     await ended;
   }
+}
+
+/** Says where a script has failed, and what there was to see. The summary of CI keeps only a few short lines. */
+async function explain(failure, nodes, page, errors) {
+  const places = String(failure.stack).match(/(?<=tests\/dashboard\/)\w+\.js:\d+/g) ?? [];
+  const shown = await page.locator('main').innerText({ timeout: EXPLAIN_MS }).catch(String);
+  const alertsOf = async ({ name, api }) => {
+    const { alerts } = await (await fetch(`${api}/v1/alerts`, { signal: AbortSignal.timeout(EXPLAIN_MS) })).json();
+    return `alerts of ${name}: ${alerts.map(({ state, kind, text }) => `${state} ${kind} (${text})`).join(', ')}`;
+  };
+  return [
+    `${places.join(' < ')}: ${failure.message}`.replace(/\s+/g, ' '),
+    `${page.url()} shows:`,
+    ...(shown.replace(/\s*\n\s*/g, ' | ').match(/.{1,280}/g) ?? []).slice(0, 5),
+    ...(await Promise.all(nodes.slice(0, 3).map((node) => alertsOf(node).catch(String)))),
+    `errors of the page: ${errors.join(', ')}`.replace(/\s+/g, ' '),
+  ].join('\n');
 }
 
 export function launch() {
