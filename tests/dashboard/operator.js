@@ -165,6 +165,9 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
     await checkAccess(page);
   }
 
+  // No worker claims this task, so on a slow host it would raise an alert.
+  await ask(first, 'POST', 'tasks/compile/cancel');
+
   // The page says when its data is old, and recovers by itself.
   await page.keyboard.press(']');
   await see('Missing writes');

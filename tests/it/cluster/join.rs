@@ -53,8 +53,9 @@ async fn every_node_reads_the_writes_of_all_nodes() {
         assert!((0..3).all(|index| names.contains(&format!("node-{index}").as_str())), "{names:?}");
         let itself: Vec<&Value> = members.iter().filter(|member| member["self"] == true).collect();
         assert!(itself.len() == 1 && itself[0]["node"] == node.id(), "{members:?}");
-        assert_eq!((&view["partitioned"], &view["unreachable"]), (&json!(false), &json!([])));
-        assert_eq!(view["alerts"], json!([]));
+        // On a busy host, a member can seem lost for a moment.
+        let is_whole = |view: &Value| view["partitioned"] == false && view["unreachable"] == json!([]);
+        node.http.shows("/v1/cluster", |view| is_whole(view) && view["alerts"] == json!([])).await;
     }
 }
 

@@ -160,6 +160,7 @@ async fn the_checkpoints_of_another_node_are_deleted_only_with_force() {
         cluster.launch(cluster.next("sled").with(&shared).with("--checkpoint-every=off")).await;
     }
     cluster.all_joined().await;
+    cluster.agree().await;
     let mut all = Vec::new();
     for node in [0, 1, 0, 1] {
         all.insert(0, create(&cluster[node], true).await[0].clone());

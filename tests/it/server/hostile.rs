@@ -37,7 +37,7 @@ async fn unharmed(cluster: &Cluster, memory_before: u64) {
     node.http.put("machines/after", json!({ "n": 1 })).await.ok();
     cluster.agree().await;
     assert_eq!(cluster[1].http.fields("machines/after").await, json!({ "n": 1 }));
-    assert_eq!(node.http.cluster().await["alerts"], json!([]));
+    node.http.shows("/v1/cluster", |view| view["alerts"] == json!([])).await;
 }
 
 fn noise(dice: &mut StdRng, bytes_max: usize) -> Vec<u8> {

@@ -58,8 +58,9 @@ async fn no_command_under_a_lock_reads_at_a_node_that_lacks_the_write_of_the_las
     let put = [program.to_str().unwrap(), "put", "accounts/ada", r#"{"cents":1}"#];
     cluster[0].cli(&[&run[..], &put].concat()).await.ok();
 
+    // The commands end at the same time. `echo` keeps the pieces of each message together.
     let script = format!(
-        "for read in 'get accounts/ada' 'ls accounts' export; do '{}' $read --api {} 2>&1 & done; wait",
+        r#"for read in 'get accounts/ada' 'ls accounts' export; do echo "$('{}' $read --api {} 2>&1)" & done; wait"#,
         program.display(),
         cluster[2].http.base
     );
