@@ -22,6 +22,7 @@ from .blocking import (
 )
 from .cache import AsyncCache, Hit
 from .client import AsyncClient
+from .delivery import Delivery
 from .documents import Document, Neighbour, Receipt, pack
 from .errors import (
     Behind,
@@ -68,6 +69,7 @@ __all__ = [
     "Change",
     "Client",
     "Conflicts",
+    "Delivery",
     "Document",
     "Dropped",
     "Enter",

@@ -22,17 +22,30 @@ class Session:
         self.stale_reads = stale_reads
         # Counts the events after which the clock may not cover all writes.
         self.gaps = 0
+        # The clocks that no request waits for, but that a delivery must cover.
+        self._remembered: dict[object, str | None] = {}
 
     @property
     def clock(self) -> str | None:
         return reduce(merge, self._clocks.copy().values())
+
+    @property
+    def clock_of_all_writes(self) -> str | None:
+        # `reset` moves a clock from the first to the second, so read them in this order.
+        clock = self.clock
+        return reduce(merge, self._remembered.copy().values(), clock)
+
+    def remember(self, clock: str | None) -> None:
+        """Keeps a clock only for `clock_of_all_writes`, so that it makes no node answer `behind`."""
+        old = self._remembered.copy()
+        _replace(self._remembered, old, reduce(merge, old.values(), clock))
 
     def advance(self, clock: str | None, sent: str | None = None) -> None:
         """Keeps the clock of an answer, which covers the clock that was `sent` with its request."""
         # Sending the empty clock would only make a restarted node wait.
         if clock and clock != sent and clock != EMPTY:
             own = reduce(merge, (old := self._clocks.copy()).values())
-            self._replace(old, clock if own == sent else merge(clock, own, sent))
+            _replace(self._clocks, old, clock if own == sent else merge(clock, own, sent))
 
     def give_up_lost(self, refused: str | None, surviving: str) -> None:
         """Replaces the clock `refused`, or else the present one. What other calls have added since stays."""
@@ -41,12 +54,15 @@ class Session:
 
     def reset(self) -> None:
         self.gaps += 1
-        self._replace(self._clocks.copy(), None)
+        old = self._clocks.copy()
+        self.remember(reduce(merge, old.values()))
+        _replace(self._clocks, old, None)
 
-    def _replace(self, old: dict[object, str | None], clock: str | None) -> None:
-        self._clocks[object()] = clock
-        for key in old:
-            self._clocks.pop(key, None)
+
+def _replace(clocks: dict[object, str | None], old: dict[object, str | None], clock: str | None) -> None:
+    clocks[object()] = clock
+    for key in old:
+        clocks.pop(key, None)
 
 
 def merge(new: str | None, old: str | None, covered: str | None = None) -> str | None:
