@@ -69,7 +69,8 @@ class TaskFailed(FolkmootError):
 
     def __str__(self) -> str:
         how = f"has failed: {self.task['error']}" if self.task["state"] == "failed" else "was cancelled"
-        return f"the task {self.task['id']} {how}"
+        mark = " (provisional: no quorum has confirmed that yet)" if self.task.get("provisional") else ""
+        return f"the task {self.task['id']} {how}{mark}"
 
 
 class TimedOut(FolkmootError, TimeoutError):

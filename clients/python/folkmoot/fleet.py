@@ -16,6 +16,7 @@ from .nodes import DECISION_TIME
 from .request import Request, segment
 from .resources import Object, Part, given, pages
 from .results import Results
+from .retry import WARNING_INTERVAL
 from .session import log
 from .writes import Writes
 
@@ -47,7 +48,7 @@ class AsyncTasks(_Resource):
 
     def __init__(self, writes: Writes) -> None:
         super().__init__(writes)
-        self._results = Results(writes.nodes)
+        self._results, self._warned = Results(writes.nodes), -inf
 
     async def result(self, id: str, *, wait: float | None = None) -> Any:
         """Waits until the task is done, also through an outage, and returns its result.
@@ -55,6 +56,22 @@ class AsyncTasks(_Resource):
         Raises `TaskFailed` if it has failed for good or is cancelled, and `TimedOut` after `wait` seconds. It also
         waits for an unknown id, because the task may be on its way to the node. It logs a warning if the task
         cannot finish, for example because a prerequisite has failed.
+
+        Without a quorum, an offline task has a provisional outcome, which the other side of the partition may still
+        overrule. This method returns it, and warns at most every 30 s. To tell for each task, call the method `wait`.
+        """
+        task = await self.wait(id, wait=wait)
+        if task["state"] != "done":
+            raise TaskFailed(task)
+        if task.get("provisional") and monotonic() - self._warned >= WARNING_INTERVAL:
+            self._warned = monotonic()
+            log.warning("the result of the task %s is provisional: no quorum has confirmed it yet", id)
+        return task["result"]
+
+    async def wait(self, id: str, *, wait: float | None = None) -> Object:
+        """Like `result`, but returns the whole task, also if it has failed for good or is cancelled.
+
+        Beside its `state`, `result` and `error`, the task has its `attempts`, and says whether it is `provisional`.
         """
         deadline = monotonic() + (inf if wait is None else wait)
         while True:
@@ -62,10 +79,8 @@ class AsyncTasks(_Resource):
             task = (left > 0 and await self._results.wait(id, left)) or await self._look(id, bool(wait))
             if task.get("writes_may_be_missing"):
                 log.warning("writes of the task %s may be missing at this node", id)
-            if task["state"] == "done":
-                return task["result"]
-            if task["state"] in ("failed", "cancelled"):
-                raise TaskFailed(dict(task))
+            if task["state"] in ("done", "failed", "cancelled"):
+                return dict(task)
             if monotonic() >= deadline:
                 raise TimedOut(f"after {wait} s, the task {id} is still {task['state']}{await self._why(task)}")
 

@@ -123,6 +123,8 @@ class Lease:
         self.owner: object = None
         # Whether somebody has cancelled the task, and whether the handler learns of a stop.
         self.is_cancelled, self.is_heeded = False, self.nodes.driver is not BLOCKING
+        # An offline task may run twice. So only a node can stop its handler, and the clock cannot.
+        self.is_offline = False
 
     @property
     def clock(self) -> str | None:
@@ -170,7 +172,7 @@ class Lease:
                     if not is_due:
                         ready.set()
                         await self._sleep_until(RENEW)
-                    if await self.renew():
+                    if await self._renew_or_go_on():
                         self.is_cancelled = True
                         self.stop.set(self._lost("somebody has stopped or migrated it"))
                     is_due = False
@@ -202,13 +204,26 @@ class Lease:
         await self._call("DELETE", min(self.until(1), RELEASE_MAX), self.members)
 
     def until(self, share: float) -> float:
-        """The seconds until this share of the lease has passed."""
-        return self._start + self.length * share - now()
+        """The seconds until this share of the lease has passed. Offline, time stands still once a renewal is due."""
+        left = self._start + self.length * share - now()
+        return max(left, self.length * (share - RENEW)) if self.is_offline else left
+
+    async def _renew_or_go_on(self) -> bool:
+        try:
+            return await self.renew()
+        except Unavailable:
+            if not self.is_offline or self.nodes.closed:
+                raise
+        await self.nodes.driver.wait(seconds=self.length / 10)
+        return False
 
     async def _call(self, method: str, seconds: float, members: dict[str, Any]) -> Any:
         """Sends the token to any node, for at most `seconds`."""
         # Limit each attempt and each pause, so that there is time for further attempts.
         timeout = min(self.nodes.timeout, DECISION_TIME, max(seconds / 4, 1.0))
+        return await self._insist(method, members, timeout, seconds)
+
+    async def _insist(self, method: str, members: dict[str, Any], timeout: float, seconds: float) -> Any:
         request = Request.of(method, self.path, {"token": self.token, **members})
         return await self.nodes.insist(request, timeout, seconds, self.length / 10, clock=self.clock)
 

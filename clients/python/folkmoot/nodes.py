@@ -23,7 +23,6 @@ from .trust import Trust
 from .wire import LOOK, SILENCE_MAX, Broken, Response
 
 T = TypeVar("T")
-OnFailure = Callable[[FolkmootError], None]
 
 CLOCK = "folkmoot-clock"
 # The time limit of the check whether a node still runs. Even a busy node answers it at once.
@@ -176,16 +175,10 @@ class Nodes:
                 raise Unavailable(str(last)) if isinstance(last, OutcomeUnknown) else last
 
     async def insist(
-        self,
-        request: Request,
-        timeout: float,
-        total: float = inf,
-        pause_max: float = inf,
-        clock: str | None = None,
-        on_failure: OnFailure | None = None,
+        self, request: Request, timeout: float, total: float = inf, pause_max: float = inf, clock: str | None = None
     ) -> Any:
-        """Repeats a request about a task or a lock at any node, until it gets a final answer. It must be repeatable."""
-        node, retry = self.current, self.retry(is_patient=not request.path.endswith("/progress"))
+        """Repeats a request about a lease at any node, until it gets a final answer. It must be repeatable."""
+        node, retry = self.current, self.retry(is_patient=True)
         cause = ""
         with self.driver.until(seconds=total):
             while total > 0:
@@ -195,8 +188,6 @@ class Nodes:
                     if not is_temporary(error) or self.closed:
                         raise
                     cause = f": {error}"
-                    if on_failure:
-                        on_failure(error)
                     node = self.leave(node)
                     await retry.after(error, pause_max)
         raise Unavailable(f"no node confirmed {request.method} {request.path} in time{cause}")
@@ -210,7 +201,7 @@ class Nodes:
         if not await self.driver.wait(*flags, seconds=wait + OVERDUE):
             with self.driver.until(*flags, seconds=min(self.timeout, DECISION_TIME)):
                 while True:
-                    if not await self._answers(node := self.current, timeout):
+                    if not await self.answers(node := self.current, timeout):
                         if not await self.any_answers(node, timeout):
                             break
                         self._checks[node] = self.driver.spawn(_has_hung)
@@ -218,10 +209,17 @@ class Nodes:
                     await self.driver.wait(seconds=LOOK)
         return any(flags)
 
+    async def answers(self, node: int, timeout: float = PROBE_TIMEOUT) -> bool:
+        try:
+            await self.send(node, PROBE, timeout=timeout, is_urgent=True)
+        except FolkmootError as error:
+            return isinstance(error, Refused) and error.status < 500
+        return True
+
     async def any_answers(self, besides: int | None, timeout: float = PROBE_TIMEOUT) -> bool:
         """True if a node other than `besides` answers. Otherwise this client may be offline."""
         others = (it for it in range(len(self.urls)) if it != besides)
-        probes = [self.driver.spawn(partial(self._answers, it, timeout)) for it in others]
+        probes = [self.driver.spawn(partial(self.answers, it, timeout)) for it in others]
         while True:
             running = [it for it in probes if not it]
             if (answers := any(it.result() for it in probes if it and not it.error)) or not running:
@@ -232,7 +230,7 @@ class Nodes:
         """True if the last check found this node frozen while another one answered. Starts the next check."""
 
         async def check() -> tuple[bool, float]:
-            return not await self._answers(node) and await self.any_answers(node), monotonic()
+            return not await self.answers(node) and await self.any_answers(node), monotonic()
 
         last = self._checks.get(node)
         if last is None or last.error or (last and monotonic() - last.result()[1] >= SILENCE_MAX):
@@ -291,13 +289,6 @@ class Nodes:
         except CancelledError:
             self.hold(revoke, undoes=True)
             raise
-
-    async def _answers(self, node: int, timeout: float = PROBE_TIMEOUT) -> bool:
-        try:
-            await self.send(node, PROBE, timeout=timeout, is_urgent=True)
-        except FolkmootError as error:
-            return isinstance(error, Refused) and error.status < 500
-        return True
 
 
 def is_read(request: Request) -> bool:

@@ -42,14 +42,18 @@ class Retry:
     async def after(self, error: FolkmootError, pause_max: float = math.inf) -> None:
         """Waits until the next attempt is due. Raises if waiting cannot help."""
         self._round.append(error)
-        if len(self._round) < self._nodes:
-            return
-        if all(isinstance(failure, Untrusted) for failure in self._round):
+        if len(self._round) >= self._nodes:
+            await self.after_round(self._round, pause_max)
+
+    async def after_round(self, failures: list[FolkmootError], pause_max: float) -> None:
+        """Like `after`, for a caller that knows by itself when it has tried each node."""
+        error = failures[-1]
+        if all(isinstance(failure, Untrusted) for failure in failures):
             raise error
-        if not self._is_patient and (any(map(is_full, self._round)) or all(map(is_lasting, self._round))):
+        if not self._is_patient and (any(map(is_full, failures)) or all(map(is_lasting, failures))):
             # All nodes have the same data. So do not wait for another node: the deletion that helps would wait too.
-            raise next(filter(is_full, self._round), error)
-        if not await self.wait_for_catch_up(self._round):
+            raise next(filter(is_full, failures), error)
+        if not await self.wait_for_catch_up(failures):
             await self.pause(error, pause_max)
 
     async def wait_for_catch_up(self, failures: list[FolkmootError]) -> bool:

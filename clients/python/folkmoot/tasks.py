@@ -16,7 +16,8 @@ from .arguments import checked
 from .drivers import Flag, watching
 from .errors import FolkmootError, LeaseEnded, Refused, Unavailable, WrongHandler, is_temporary
 from .leases import Holding
-from .nodes import RELEASE_MAX, WITHDRAWAL_WAIT, OnFailure
+from .nodes import RELEASE_MAX, WITHDRAWAL_WAIT
+from .offline import SEARCH_INTERVAL, Offline, OnFailure, Route
 from .request import Request, encode, segment
 from .resources import given
 from .session import log
@@ -37,6 +38,32 @@ SIGNAL_LAG, SIGNAL_LAG_MAX = 0.05, 2.0
 STOP_CODES = [code for number in (signal.SIGTERM, signal.SIGINT) for code in (-number, 128 + number)]
 
 
+class _TaskLease(leases.Lease):
+    """All requests about a claim name its attempt, and take its route."""
+
+    def __init__(self, writes: Writes, route: Route, path: str, claim: Any, length: float, asked: float) -> None:
+        super().__init__(writes, path, claim, length, LeaseEnded, asked)
+        self._route, self._attempt_id = route, claim["task"].get("attempt_id")
+        self.is_offline = bool(claim["task"].get("offline"))
+        self.is_provisional = bool(claim["task"].get("provisional"))
+
+    async def send(self, method: str, path: str, members: dict[str, Any], timeout: float, seconds: float) -> Any:
+        # A node of version 0.5 gives no `attempt_id`, and would refuse the member.
+        request = Request.of(method, path, {"token": self.token, **given(attempt_id=self._attempt_id), **members})
+        # A progress report hands nothing over, and is not worth the wait for a repair.
+        is_needed = not path.endswith("/progress")
+        clock, pause_max = self.clock if is_needed else None, self.length / 10
+        answer = await self._route.insist(lambda _: request, timeout, seconds, pause_max, clock, is_patient=is_needed)
+        self.is_provisional = self._route.is_provisional
+        return answer
+
+    async def _insist(self, method: str, members: dict[str, Any], timeout: float, seconds: float) -> Any:
+        answer = await self.send(method, self.path, members, timeout, seconds)
+        # An attempt that began without a quorum gets its token after the partition.
+        self.token = answer.get("token") or self.token
+        return answer
+
+
 @checked
 class AsyncTask:
     """A task that this worker has claimed. It has its `id`, its `payload`, and the number of this `attempt`. The dict
@@ -44,22 +71,36 @@ class AsyncTask:
 
     Pass the fencing token `token` to every system that the work writes to. Your reads show what the pusher and the
     earlier attempts wrote, unless `writes_may_be_missing`.
+
+    An `offline` task also runs without a quorum. The list `attempts` tells who has tried the task up to this claim,
+    where, when, and with what outcome.
     """
 
-    def __init__(self, writes: Writes, claim: dict[str, Any], lease: float, asked: float) -> None:
+    def __init__(self, writes: Writes, route: Route, claim: dict[str, Any], lease: float, asked: float) -> None:
         self.id: str = claim["task"]["id"]
         self.payload: Any = claim["task"]["payload"]
         self.attempt: int = claim["task"]["attempt"]
+        self.attempts: list[dict[str, Any]] = claim["task"].get("attempts", [])
         self.results: dict[str, Any] = claim.get("results", {})
         self._nodes, self._path, self._is_reported = writes.nodes, f"/v1/tasks/{segment(self.id)}", False
-        self._lease = leases.Lease(writes, f"{self._path}/claim", claim, lease, LeaseEnded, asked)
-        self.token, self.writes_may_be_missing = self._lease.token, self._lease.writes_may_be_missing
+        self._lease = _TaskLease(writes, route, f"{self._path}/claim", claim, lease, asked)
+        self.offline, self.writes_may_be_missing = self._lease.is_offline, self._lease.writes_may_be_missing
+
+    @property
+    def token(self) -> int:
+        """The fencing token. It is 0 if the task was claimed without a quorum, until a renewal reaches the voters."""
+        return self._lease.token
+
+    @property
+    def provisional(self) -> bool:
+        """True if no quorum has confirmed the claim, its last renewal, or its report."""
+        return self._lease.is_provisional
 
     async def progress(self, progress: Any) -> None:
         """Reports any JSON value. Drops the report if the task is lost, or if a third of the lease passes first."""
         seconds = min(self._lease.until(1), self._lease.length / 3)
         try:
-            await self._call("POST", "progress", {"token": self.token, "progress": progress}, seconds, None)
+            await self._call("POST", "progress", {"progress": progress}, seconds)
         except FolkmootError as error:
             if not is_temporary(error) and not (isinstance(error, Refused) and error.code == "not-holder"):
                 raise
@@ -70,7 +111,10 @@ class AsyncTask:
         return await self._lease.renew()
 
     async def complete(self, result: Any = None) -> None:
-        """Waits for the queued writes, and reports that the task is done. Tries until a node accepts or refuses it."""
+        """Waits for the queued writes, and reports that the task is done. Tries until a node accepts or refuses it.
+
+        Without a quorum, a node saves the report until the voters can decide on it, and `provisional` becomes true.
+        """
         await self._report("POST", "complete", inf, result=result)
 
     async def fail(self, error: str, *, retry: bool = True) -> None:
@@ -86,14 +130,13 @@ class AsyncTask:
     async def _report(self, method: str, action: str, flush_time: float | None, **body: Any) -> None:
         if flush_time:
             await self._lease.flush(flush_time)
-        await self._call(method, action, {"token": self.token, **body}, inf, self._lease.clock)
+        await self._call(method, action, body, inf)
         self._is_reported = True
 
-    async def _call(self, method: str, action: str, body: Any, seconds: float, clock: str | None) -> Any:
+    async def _call(self, method: str, action: str, body: Any, seconds: float) -> Any:
         # A node that hangs must leave enough of the lease to ask another node.
         timeout = min(self._nodes.timeout, max(self._lease.length / 4, 1.0))
-        request = Request.of(method, f"{self._path}/{action}", body)
-        return await self._nodes.insist(request, timeout, seconds, self._lease.length / 10, clock)
+        return await self._lease.send(method, f"{self._path}/{action}", body, timeout, seconds)
 
 
 Handler = Callable[[AsyncTask], Awaitable[Any]]
@@ -103,9 +146,9 @@ Handler = Callable[[AsyncTask], Awaitable[Any]]
 class AsyncQueue:
     """A queue of tasks. `client.queue` returns one."""
 
-    def __init__(self, writes: Writes, name: str) -> None:
+    def __init__(self, writes: Writes, offline: Offline, name: str) -> None:
         self._nodes, self._writes, self._path = writes.nodes, writes, f"/v1/queues/{segment(name)}"
-        self._name = name
+        self._name, self._offline = name, offline
         self._drained: set[str] = set()
 
     def push(
@@ -118,18 +161,26 @@ class AsyncQueue:
         backoff: float | None = None,
         delay: float | None = None,
         after: Sequence[str] = (),
+        offline: bool | None = None,
     ) -> Future[str]:
         """Adds a task, and returns its id. The write is queued like any other.
 
         `backoff` is the pause before the second attempt, and `delay` is the pause before the first, in seconds. A
         worker gets the task only when the tasks with the ids in `after` are done. The `id` is random by default. With
         your own, the call raises `Refused` with the code `precondition-failed` if the node has that task already.
+
+        An `offline` task also runs without a quorum, and so it may run on each side of a partition. By default, the
+        queue decides that.
         """
         backoff_ms, delay_ms = (None if seconds is None else round(seconds * 1000) for seconds in (backoff, delay))
         options = given(priority=priority, max_attempts=max_attempts, backoff_ms=backoff_ms, delay_ms=delay_ms)
-        spec = {"queue": self._name, "payload": payload, **options, **given(after=list(after) or None)}
+        spec = {"queue": self._name, "payload": payload, **options, **given(after=list(after) or None, offline=offline)}
         request = Request.of("POST", self._path if id is None else f"/v1/tasks/{segment(id)}", spec)
         return self._writes.add(request, lambda body: id or str(body["id"]))
+
+    def set_offline(self, offline: bool = True) -> Future[None]:
+        """Says whether new tasks of this queue are offline tasks by default. The existing tasks do not change."""
+        return self._writes.add(Request.of("PATCH", self._path, {"offline": offline}), lambda _: None)
 
     async def claim(
         self, *, worker: str | None = None, lease: float = 30, wait: float | None = None
@@ -152,6 +203,8 @@ class AsyncQueue:
         The value that the handler returns completes the task. An exception fails the attempt. An `async` handler is
         cancelled if the task is cancelled or the lease is lost. Blocking code must call `check_lease` before each step,
         and must not run in the event loop.
+
+        Without a quorum, the worker goes on with offline tasks, and the result of any task is saved for later.
 
         The worker stops if you cancel it or close the client, at the end of `with`, and 5 s after SIGTERM. It then
         stops the handler, and gives the task back. That attempt does not count.
@@ -214,21 +267,33 @@ class AsyncQueue:
     async def _claim(
         self, worker: str | None, lease: float, wait: float = CLAIM_WAIT_MAX, on_failure: OnFailure | None = None
     ) -> AsyncTask | None:
-        host, asked = socket.gethostname(), leases.now()
+        host, asked, turn = socket.gethostname(), leases.now(), wait
         worker = worker or f"{host}-{os.getpid()}"
-        body = {"worker": worker, "host": host, "lease_ms": round(lease * 1000), "wait_ms": round(wait * 1000)}
 
         def task_of(claim: Any) -> AsyncTask | None:
-            return AsyncTask(self._writes, claim, lease, asked) if claim is not None and claim["task"] else None
+            return AsyncTask(self._writes, route, claim, lease, asked) if claim is not None and claim["task"] else None
 
-        request = Request.of("POST", f"{self._path}/claim", body, undo=lambda it: _return(task_of(it)))
-        claim = await self._nodes.insist(request, wait + self._nodes.timeout, on_failure=on_failure)
-        if not claim.get("drained"):
+        def request_of(is_provisional: bool) -> Request:
+            nonlocal turn
+            # A long wait at a node without a quorum would hide that another node has one again.
+            turn = min(wait, SEARCH_INTERVAL) if is_provisional or self._offline.node is not None else wait
+            body = {"worker": worker, "host": host, "lease_ms": round(lease * 1000), "wait_ms": round(turn * 1000)}
+            return Request.of("POST", f"{self._path}/claim", body, undo=lambda it: _return(task_of(it)))
+
+        while True:
+            route = self._offline.route_of_claim()
+            claim = await route.insist(request_of, wait + self._nodes.timeout, on_failure=on_failure)
+            self._warn_of_drain(worker, claim.get("drained"))
+            if claim["task"] or turn == wait:
+                return task_of(claim)
+            wait -= turn
+
+    def _warn_of_drain(self, worker: str, reason: str | None) -> None:
+        if not reason:
             self._drained.discard(worker)
         elif worker not in self._drained:
             self._drained.add(worker)
-            log.warning("%s", claim["drained"])
-        return task_of(claim)
+            log.warning("%s", reason)
 
 
 def check_handler(handler: Callable[..., Any]) -> None:

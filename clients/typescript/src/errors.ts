@@ -42,7 +42,8 @@ export class LockLost extends FolkmootError {}
 /** A task has ended without a result. `task` has its `state`, which is `failed` or `cancelled`, and its `error`. */
 export class TaskFailed extends FolkmootError {
   constructor(readonly task: Record<string, any>) {
-    super(`the task ${task.id} ${task.state === "failed" ? `has failed: ${task.error}` : "was cancelled"}`);
+    const mark = task.provisional ? " (provisional: no quorum has confirmed that yet)" : "";
+    super(`the task ${task.id} ${task.state === "failed" ? `has failed: ${task.error}` : "was cancelled"}${mark}`);
   }
 }
 

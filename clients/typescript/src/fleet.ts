@@ -9,7 +9,7 @@ import { type CallOptions, DECISION_MS, type Nodes, request, segment } from "./n
 import { checkNoMore, checkOptions, signalOf, splitSignal } from "./options.js";
 import { type ApiObject, pages } from "./resources.js";
 import { Results } from "./results.js";
-import type { Session } from "./retry.js";
+import { type Session, WARNING_INTERVAL_MS } from "./retry.js";
 import { HOST, WORKER_DEFAULT } from "./tasks.js";
 
 abstract class Resource {
@@ -51,6 +51,7 @@ abstract class Resource {
 export class Tasks extends Resource {
   protected path = "/v1/tasks";
   #results: Results;
+  #warnedMs = -Infinity;
 
   constructor(client: Client, nodes: Nodes, session: Session) {
     super(client, nodes);
@@ -62,14 +63,31 @@ export class Tasks extends Resource {
    * It also waits for a task that has not reached the node, and so for a wrong id.
    * It warns if the task cannot finish, for example because a prerequisite has failed.
    * Rejects with `TaskFailed` if it has failed for good or is cancelled, and with the reason of `signal`.
+   *
+   * Without a quorum, an offline task has a provisional outcome, which the other side of the partition may still
+   * overrule. This method returns it, and warns at most every 30 s. To tell for each task, call `wait`.
    */
   async result<R = unknown>(id: string, options: { signal?: AbortSignal } = {}): Promise<R> {
     checkOptions("result", options, ["signal"]);
-    segment(id);
-    const task = await this.#results.waitFor(id, options.signal);
+    const task = await this.wait(id, options);
     if (task.state !== "done") throw new TaskFailed(task);
-    if (task.writes_may_be_missing) this.nodes.warn(`the task ${id}: ${WRITES_MAY_BE_MISSING}`);
+    if (task.provisional && performance.now() - this.#warnedMs >= WARNING_INTERVAL_MS) {
+      this.#warnedMs = performance.now();
+      this.nodes.warn(`the result of the task ${id} is provisional: no quorum has confirmed it yet`);
+    }
     return task.result;
+  }
+
+  /**
+   * Like `result`, but returns the whole task, also if it has failed for good or is cancelled.
+   * Beside its `state`, `result` and `error`, the task has its `attempts`, and says whether it is `provisional`.
+   */
+  async wait(id: string, options?: CallOptions): Promise<ApiObject> {
+    const signal = signalOf("wait", options);
+    segment(id);
+    const task = await this.#results.waitFor(id, signal);
+    if (task.writes_may_be_missing) this.nodes.warn(`the task ${id}: ${WRITES_MAY_BE_MISSING}`);
+    return task;
   }
 
   /** Cancels a pending task at once. A worker that has the task learns of it at its next renewal. */

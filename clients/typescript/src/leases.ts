@@ -1,11 +1,11 @@
 // Keeps the lease of a lock or task while its handler runs.
 
 import { now, sleepUntil } from "./clock.js";
-import { FolkmootError } from "./errors.js";
+import { FolkmootError, Unavailable } from "./errors.js";
 import type { Handover } from "./handover.js";
 import { RELEASE_MS_MAX } from "./holders.js";
 import { DECISION_MS, type Nodes, request } from "./nodes.js";
-import { scope } from "./retry.js";
+import { scope, sleep } from "./retry.js";
 
 /** The client renews the lease when this share of it has passed. */
 const RENEW = 1 / 3;
@@ -26,12 +26,14 @@ export class Lease {
   hasInterrupted = false;
   /** True if somebody has cancelled the task. */
   isCancelled = false;
+  /** An offline task may run twice. So only a node can stop its handler, and the clock cannot. */
+  protected isOffline = false;
   private start = now();
 
   constructor(
     protected nodes: Nodes,
     protected path: string,
-    private token: number,
+    protected token: number,
     readonly lengthMs: number,
     private lost: (reason: string) => FolkmootError,
     private asked = -Infinity,
@@ -84,14 +86,19 @@ export class Lease {
   private call(method: string, totalMs: number, members: object, signal?: AbortSignal) {
     // Limit each attempt and each pause, so that there is time for further attempts.
     const timeoutMs = Math.min(this.nodes.timeoutMs, DECISION_MS, Math.max(totalMs / 4, 1_000));
+    return this.insist(method, members, timeoutMs, totalMs, signal);
+  }
+
+  protected insist(method: string, members: object, timeoutMs: number, totalMs: number, signal?: AbortSignal) {
     const headers = this.handover?.headers;
     const call = request(method, this.path, { body: { token: this.token, ...members }, headers });
     return this.nodes.insist(call, timeoutMs, signal, totalMs, this.lengthMs / 10);
   }
 
-  /** The time until this share of the lease has passed. */
+  /** The time until this share of the lease has passed. Offline, time stands still once a renewal is due. */
   untilMs(share: number): number {
-    return this.start + this.lengthMs * share - now();
+    const leftMs = this.start + this.lengthMs * share - now();
+    return this.isOffline ? Math.max(leftMs, this.lengthMs * (share - RENEW)) : leftMs;
   }
 
   private async begin(signal: AbortSignal): Promise<void> {
@@ -117,10 +124,13 @@ export class Lease {
     }
   }
 
-  private async renewOrLose(signal?: AbortSignal): Promise<boolean> {
+  private async renewOrLose(signal: AbortSignal): Promise<boolean> {
     this.check(1);
-    const cancel = await this.renew(signal).catch((error) => {
-      throw error instanceof FolkmootError ? this.lost(error.message) : error;
+    const cancel = await this.renew(signal).catch(async (error) => {
+      const goesOn = this.isOffline && error instanceof Unavailable && !this.nodes.isClosed;
+      if (!goesOn) throw error instanceof FolkmootError ? this.lost(error.message) : error;
+      await sleep(this.lengthMs / 10, signal);
+      return false;
     });
     return (this.isCancelled ||= cancel);
   }

@@ -13,7 +13,7 @@ export const CONNECT_TIMEOUT_MS = 3_000;
 /** After this time without an answer, the client checks that the node still runs. */
 export const SILENCE_MS_MAX = 1_000;
 /** The time limit of that check. Even a busy node answers it at once. */
-const PROBE_TIMEOUT_MS = 2_000;
+export const PROBE_TIMEOUT_MS = 2_000;
 /** The time limit of one decision. A node waits 5 s for the voters, and then answers with an error. */
 export const DECISION_MS = 6_000;
 /** This long after the end of a caller's wait, a node gets a first check, with this shorter limit. */
@@ -67,8 +67,6 @@ export interface Request {
   headers: Record<string, string>;
   /** The default is `calls`. With `none`, the sender itself limits how many such requests run at once. */
   lane?: Lane | "none";
-  /** Gets each error after which `insist` tries again. */
-  onFailure?: (error: FolkmootError) => void;
   /** Releases what the answer grants, after an abort. It gets the body, or nothing if no answer came. */
   undo?: (body?: any) => Promise<void>;
 }
@@ -273,16 +271,9 @@ export class Nodes {
   }
 
   /** Repeats a request at any node until it gets a final answer. A repeat of this request must do no harm. */
-  async insist(
-    request: Request,
-    timeoutMs: number,
-    signal?: AbortSignal,
-    totalMs?: number,
-    pauseMsMax?: number,
-    isPatient = true,
-  ) {
+  async insist(request: Request, timeoutMs: number, signal?: AbortSignal, totalMs?: number, pauseMsMax?: number) {
     const all = scope([this.closing.signal, signal], totalMs);
-    const retry = this.retry(all.signal, undefined, isPatient);
+    const retry = this.retry(all.signal, undefined, true);
     const call: Request = { lane: "leases", ...request };
     let cause = "";
     try {
@@ -291,10 +282,7 @@ export class Nodes {
           return (await this.sendWatched(node, call, undefined, timeoutMs, all.signal)).body;
         } catch (error) {
           const failure = temporary(error);
-          if (!all.signal.aborted) {
-            cause = `: ${failure.message}`;
-            request.onFailure?.(failure);
-          }
+          if (!all.signal.aborted) cause = `: ${failure.message}`;
           if (!signal?.aborted) node = this.leave(node);
           await retry.after(failure, pauseMsMax);
         }
@@ -382,7 +370,7 @@ export class Nodes {
     return this.lanes.get(key);
   }
 
-  private answers(node: number, timeoutMs = PROBE_TIMEOUT_MS): Promise<boolean> {
+  answers(node: number, timeoutMs = PROBE_TIMEOUT_MS): Promise<boolean> {
     return this.send(node, { ...request("GET", "/healthz"), lane: "probes" }, undefined, timeoutMs).then(
       () => true,
       (error) => error instanceof Refused && error.status < 500,

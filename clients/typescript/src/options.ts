@@ -7,7 +7,7 @@ const TYPES: [RegExp, string, (value: any) => boolean][] = [
   [/^(queueMax|maxAttempts|limit|factor)$/, "a number", (it) => typeof it === "number" && it >= 0],
   [/^(diff|upsert|retry|cancelled|replicate|dryRun|force)$/, "true or false", (it) => typeof it === "boolean"],
   [/^(holder|worker|where|prefix|sort|select|at|key|ifMatch|durability)$/, "a string", (it) => typeof it === "string"],
-  [/^protectWrites$/, "true or false", (it) => typeof it === "boolean"],
+  [/^(protectWrites|offline)$/, "true or false", (it) => typeof it === "boolean"],
   [/^(tags|runningTasks)$/, "an array", Array.isArray],
   [/^signal$/, "an AbortSignal", (it) => typeof it?.throwIfAborted === "function"],
   [/^onWarning$/, "a function", (it) => typeof it === "function"],

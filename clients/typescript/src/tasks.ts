@@ -6,8 +6,10 @@ import { Handover, WRITES_MAY_BE_MISSING } from "./handover.js";
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { stringify } from "./json.js";
 import { Lease } from "./leases.js";
-import { type CallOptions, type Nodes, request, segment } from "./nodes.js";
+import { type CallOptions, type Nodes, type Request, request, segment } from "./nodes.js";
+import { type Offline, type Route, SEARCH_INTERVAL_MS } from "./offline.js";
 import { checkOptions, signalOf } from "./options.js";
+import type { ApiObject } from "./resources.js";
 import { scope, sleep } from "./retry.js";
 import type { Writes } from "./writes.js";
 
@@ -23,6 +25,7 @@ const FLUSH_MS = 2_000;
 const STOP_LAG_MS = 50;
 /** The same, if the error names a signal. That is rare, so a longer wait costs little. */
 const SIGNAL_LAG_MS = 1_000;
+const PUSH_OPTIONS = ["id", "priority", "maxAttempts", "backoffMs", "delayMs", "after", "offline", "signal"];
 const WORK_OPTIONS = ["worker", "leaseMs", "signal"];
 /** A browser does not know its host, and must not import a module of Node. */
 export const HOST: string | undefined = globalThis.process?.getBuiltinModule?.("node:os").hostname();
@@ -37,6 +40,8 @@ export interface PushOptions extends CallOptions {
   delayMs?: number;
   /** The ids of tasks that must be done before a worker gets this one. */
   after?: readonly string[];
+  /** An offline task also runs without a quorum, perhaps on each side of a partition. The queue has the default. */
+  offline?: boolean;
 }
 
 export interface WorkOptions {
@@ -51,6 +56,43 @@ export interface WorkOptions {
 /** `signal` aborts if the task is cancelled, if the lease is lost, or if the worker stops. */
 export type Handler<P> = (task: Task<P>, signal: AbortSignal) => unknown;
 
+/** All requests about a claim name its attempt, and take its route. `onAnswer` learns what an answer has changed. */
+class TaskLease extends Lease {
+  onAnswer?: (state: { token: number; provisional: boolean }) => void;
+  private attemptId?: string;
+
+  constructor(
+    nodes: Nodes,
+    private route: Route,
+    path: string,
+    claim: ApiObject,
+    lengthMs: number,
+    asked: number,
+  ) {
+    super(nodes, path, claim.token, lengthMs, (reason) => new Unavailable(reason), asked);
+    // A node of version 0.5 gives no `attempt_id`, and would refuse the member.
+    this.attemptId = claim.task.attempt_id ?? undefined;
+    this.isOffline = Boolean(claim.task.offline);
+  }
+
+  async send(method: string, path: string, members: object, timeoutMs: number, totalMs?: number, signal?: AbortSignal) {
+    // A progress report hands nothing over, and is not worth the wait for a repair.
+    const isNeeded = !path.endsWith("/progress");
+    const body = { token: this.token, attempt_id: this.attemptId, ...members };
+    const call = request(method, path, { body, headers: isNeeded ? this.handover?.headers : {} });
+    const limits = { timeoutMs, totalMs, pauseMsMax: this.lengthMs / 10, isPatient: isNeeded, signal };
+    const answer = await this.route.insist(() => call, limits);
+    // An attempt that began without a quorum gets its token after the partition.
+    if (method === "PUT") this.token = answer.token || this.token;
+    this.onAnswer?.({ token: this.token, provisional: this.route.isProvisional });
+    return answer;
+  }
+
+  protected override insist(method: string, members: object, timeoutMs: number, totalMs: number, signal?: AbortSignal) {
+    return this.send(method, this.path, members, timeoutMs, totalMs, signal);
+  }
+}
+
 /** A task that this worker has claimed. Pass `token` to every system that the work writes to. */
 export class Task<P = unknown> {
   readonly id: string;
@@ -58,6 +100,13 @@ export class Task<P = unknown> {
   readonly attempt: number;
   /** The result of each prerequisite, by its id. */
   readonly results: Record<string, unknown>;
+  /** Who has tried the task up to this claim, where, when, and with what outcome. */
+  readonly attempts: ApiObject[];
+  /** An offline task also runs without a quorum. */
+  readonly offline: boolean;
+  /** True if no quorum has confirmed the claim, its last renewal, or its report. */
+  readonly provisional: boolean;
+  /** The fencing token. It is 0 if the task was claimed without a quorum, until a renewal reaches the voters. */
   readonly token: number;
   /** Unless this is true, the client reads what the task's creator and its earlier attempts wrote. */
   readonly writesMayBeMissing: boolean;
@@ -65,18 +114,20 @@ export class Task<P = unknown> {
   #nodes: Nodes;
   #writes: Writes;
   #path: string;
-  #lease: Lease;
+  #lease: TaskLease;
   #isReported = false;
 
-  constructor(nodes: Nodes, writes: Writes, claim: any, leaseMs: number, asked: number) {
+  constructor(nodes: Nodes, writes: Writes, route: Route, claim: any, leaseMs: number, asked: number) {
     ({ id: this.id, payload: this.payload, attempt: this.attempt } = claim.task);
+    ({ attempts: this.attempts = [], offline: this.offline = false } = claim.task);
+    this.provisional = Boolean(claim.task.provisional);
     this.results = claim.results ?? {};
     this.token = claim.token;
     this.#nodes = nodes;
     this.#writes = writes;
     this.#path = `/v1/tasks/${segment(this.id)}`;
-    const lost = (reason: string) => new Unavailable(reason);
-    this.#lease = new Lease(nodes, `${this.#path}/claim`, this.token, leaseMs, lost, asked);
+    this.#lease = new TaskLease(nodes, route, `${this.#path}/claim`, claim, leaseMs, asked);
+    this.#lease.onAnswer = (state) => Object.assign(this, state);
     this.#lease.handover = new Handover(writes, claim);
     this.writesMayBeMissing = claim.writes_may_be_missing ?? true;
     if (claim.writes_may_be_missing) nodes.warn(`the task ${this.id}: ${WRITES_MAY_BE_MISSING}`);
@@ -94,7 +145,7 @@ export class Task<P = unknown> {
   }
 
   static reportDone(task: Task, result: unknown, signal?: AbortSignal): Promise<void> {
-    return task.#report("POST", "complete", { token: task.token, result }, signal);
+    return task.#report("POST", "complete", { result }, signal);
   }
 
   /** Reports any JSON value. Drops the report if the task is lost, or if a third of the lease passes first. */
@@ -102,7 +153,7 @@ export class Task<P = unknown> {
     const signal = signalOf("progress", options);
     const totalMs = Math.min(this.#lease.untilMs(1), this.#lease.lengthMs / 3);
     try {
-      await this.#call("POST", "progress", { token: this.token, progress }, signal, totalMs);
+      await this.#call("POST", "progress", { progress }, signal, totalMs);
     } catch (error) {
       signal?.throwIfAborted();
       const cause = error instanceof Refused && error.code === "not-holder" ? error : temporary(error);
@@ -116,7 +167,10 @@ export class Task<P = unknown> {
     return this.#lease.renew(signal).catch((error) => Promise.reject(signal?.aborted ? signal.reason : error));
   }
 
-  /** Waits for the queued writes, and reports that the task is done. Tries until a node answers, or `signal` aborts. */
+  /**
+   * Waits for the queued writes, and reports that the task is done. Tries until a node answers, or `signal` aborts.
+   * Without a quorum, a node saves the report until the voters can decide on it, and `provisional` becomes true.
+   */
   async complete(result?: unknown, options: { signal?: AbortSignal } = {}): Promise<void> {
     checkOptions("complete", options, ["signal"]);
     await Task.awaitWrites(this, options.signal);
@@ -129,14 +183,14 @@ export class Task<P = unknown> {
     const { retry = true, signal } = options;
     // A node refuses half of a surrogate pair, as `slice` can leave it.
     error = [...error].slice(0, ERROR_LENGTH_MAX).join("").replace(/\p{Surrogate}/gu, "\uFFFD");
-    await this.#report("POST", "fail", { token: this.token, error, retry }, signal);
+    await this.#report("POST", "fail", { error, retry }, signal);
   }
 
   /** Returns the task to its queue, and the attempt does not count. With `cancelled`, the task ends instead. */
   async giveBack(options: { cancelled?: boolean; signal?: AbortSignal } = {}): Promise<void> {
     checkOptions("giveBack", options, ["cancelled", "signal"]);
     const { cancelled = false, signal } = options;
-    await this.#report("DELETE", "claim", { token: this.token, cancelled }, signal);
+    await this.#report("DELETE", "claim", { cancelled }, signal);
   }
 
   async #report(method: string, action: string, body: object, signal?: AbortSignal): Promise<void> {
@@ -151,9 +205,7 @@ export class Task<P = unknown> {
   #call(method: string, action: string, body: object, signal?: AbortSignal, totalMs?: number) {
     // A node that hangs must leave enough of the lease to ask another node.
     const timeoutMs = Math.min(this.#nodes.timeoutMs, Math.max(this.#lease.lengthMs / 4, 1_000));
-    const headers = action === "progress" ? {} : this.#lease.handover?.headers;
-    const call = request(method, `${this.#path}/${action}`, { body, headers });
-    return this.#nodes.insist(call, timeoutMs, signal, totalMs, this.#lease.lengthMs / 10, totalMs === undefined);
+    return this.#lease.send(method, `${this.#path}/${action}`, body, timeoutMs, totalMs, signal);
   }
 }
 
@@ -161,29 +213,38 @@ export class Task<P = unknown> {
 export class Queue<P = unknown> {
   #nodes: Nodes;
   #writes: Writes;
+  #offline: Offline;
   #name: string;
   #path: string;
   #drained = new Set<string>();
 
-  constructor(nodes: Nodes, writes: Writes, name: string) {
+  constructor(nodes: Nodes, writes: Writes, offline: Offline, name: string) {
     this.#nodes = nodes;
     this.#writes = writes;
+    this.#offline = offline;
     this.#name = name;
     this.#path = `/v1/queues/${segment(name)}`;
   }
 
   /** Adds a task, and returns its id. The write is queued like any other. */
   async push(payload: P, options: PushOptions = {}): Promise<string> {
-    checkOptions("push", options, ["id", "priority", "maxAttempts", "backoffMs", "delayMs", "after", "signal"]);
-    const { id, priority, maxAttempts, backoffMs, delayMs, after, signal } = options;
+    checkOptions("push", options, PUSH_OPTIONS);
+    const { id, priority, maxAttempts, backoffMs, delayMs, after, offline, signal } = options;
     const body = { payload, priority, max_attempts: maxAttempts, backoff_ms: backoffMs, delay_ms: delayMs, after };
     const path = id === undefined ? this.#path : `/v1/tasks/${segment(id)}`;
-    const call = request("POST", path, { body: { ...body, queue: this.#name } });
+    const call = request("POST", path, { body: { ...body, offline, queue: this.#name } });
     const answer = await this.#writes.add(call, "normal", signal);
     return id ?? answer.id;
   }
 
-  /** Waits up to `waitMs` for a task: by default, 30 s once a node has a quorum. You must renew its lease. */
+  /** Says whether new tasks of this queue are offline tasks by default. The existing tasks do not change. */
+  async setOffline(offline = true, options?: CallOptions): Promise<void> {
+    checkOptions("setOffline", { offline }, ["offline"]);
+    const signal = signalOf("setOffline", options);
+    await this.#writes.add(request("PATCH", this.#path, { body: { offline } }), "normal", signal);
+  }
+
+  /** Waits up to `waitMs` for a task: by default, 30 s once a node can hand one out. You must renew its lease. */
   async claim(options: WorkOptions & { waitMs?: number } = {}): Promise<Task<P> | undefined> {
     checkOptions("claim", options, [...WORK_OPTIONS, "waitMs"]);
     const { worker = WORKER_DEFAULT, leaseMs = 30_000, waitMs = CLAIM_WAIT_MS_MAX, signal } = options;
@@ -191,15 +252,21 @@ export class Queue<P = unknown> {
     const deadline = performance.now() + waitMs;
     let asked = now();
     let failure: FolkmootError | undefined;
-    const taskOf = (claim: any) => new Task<P>(this.#nodes, this.#writes, claim, leaseMs, asked);
-    const askOnce = (ms: number, limit: AbortSignal) => {
-      const body = { worker, host: HOST, lease_ms: leaseMs, wait_ms: ms };
-      const call = request("POST", `${this.#path}/claim`, { body });
-      call.lane = ms ? "none" : "calls";
-      call.undo = async (claim) => claim?.task && this.#return(taskOf(claim));
-      call.onFailure = (error) => (failure = error);
-      asked = now();
-      return this.#nodes.insist(call, ms + this.#nodes.timeoutMs, limit);
+    let route: Route;
+    // True if the last request has waited for less time than it could.
+    let isShortened = false;
+    const taskOf = (claim: any) => new Task<P>(this.#nodes, this.#writes, route, claim, leaseMs, asked);
+    const requestOf = (ms: number, isProvisional: boolean): Request => {
+      // A long wait at a node without a quorum would hide that another node has one again.
+      isShortened = ms > SEARCH_INTERVAL_MS && (isProvisional || this.#offline.node !== undefined);
+      const body = { worker, host: HOST, lease_ms: leaseMs, wait_ms: isShortened ? SEARCH_INTERVAL_MS : ms };
+      const undo = async (claim: any) => claim?.task && this.#return(taskOf(claim));
+      return { ...request("POST", `${this.#path}/claim`, { body }), lane: ms ? "none" : "calls", undo };
+    };
+    const askOnce = (ms: number, signal: AbortSignal) => {
+      [asked, route] = [now(), this.#offline.routeOfClaim()];
+      const onFailure = (error: FolkmootError) => (failure = error);
+      return route.insist((it) => requestOf(ms, it), { timeoutMs: ms + this.#nodes.timeoutMs, signal, onFailure });
     };
     const ask = async (limit: AbortSignal) => {
       const leftMs = () => Math.max(Math.round(deadline - performance.now()), 0);
@@ -211,7 +278,7 @@ export class Queue<P = unknown> {
         };
         const { others } = this.#nodes.limits.waits;
         const claim = await others.turn(Math.min(ms, CLAIM_WAIT_MS_MAX), limit, askInTurn, (it) => Boolean(it.task));
-        if (claim.task || isLastTurn) return claim;
+        if (claim.task || (isLastTurn && !isShortened)) return claim;
         failure = undefined;
       }
     };
@@ -232,6 +299,7 @@ export class Queue<P = unknown> {
   /**
    * Runs `handler` for one task at a time, and renews the lease meanwhile.
    * The value that the handler returns completes the task. An exception fails the attempt.
+   * Without a quorum, the worker goes on with offline tasks, and the result of any task is saved for later.
    *
    * The worker stops when `signal` aborts or the client is closed. In Node, it also stops after Ctrl-C, and 5 s after
    * SIGTERM. It then gives the task back, unless the handler still returns a value. That attempt does not count.

@@ -18,10 +18,10 @@ function wallClock(t) {
   return (ms) => void (offsetMs += ms);
 }
 
-/** A node with a lock and a task. `onRequest` gets the method. If it returns true, the node hangs. */
+/** A node with a lock and a task. `onRequest` gets the method and the headers. If it returns true, the node hangs. */
 function fake(t, onRequest, cancel = false, timeoutMs = undefined) {
-  async function fetch(_url, { method, signal }) {
-    if (await onRequest(method)) throw signal.aborted || (await once(signal, "abort"));
+  async function fetch(_url, { method, headers, signal }) {
+    if (await onRequest(method, headers)) throw signal.aborted || (await once(signal, "abort"));
     return Response.json({ token: 7, task: { id: "t" }, expires_in_ms: leaseMs, cancel });
   }
   const options = { nodes: "http://127.0.0.1:1", timeoutMs, onWarning() {} };
@@ -125,7 +125,9 @@ test("a worker stops while no node takes its report", LIMIT, async (t) => {
   for (const [name, handler] of Object.entries(handlers)) {
     const stop = new AbortController();
     let requests = 0;
-    const hangsAtReport = (method) => method !== "PUT" && ++requests > 1 && (stop.abort(), true);
+    // The provisional repeat of the report follows at once, unless the worker's time is up first.
+    const hangsAtReport = (method, headers) =>
+      method !== "PUT" && ("folkmoot-provisional" in headers || (++requests > 1 && (stop.abort(), true)));
     await STOPPABLE.task(fake(t, hangsAtReport, name === "cancel", 100), handler, stop.signal);
     assert.equal(requests, 2, name);
   }
