@@ -61,8 +61,19 @@ class Task(Blocking[AsyncTask]):
             return task
 
         super().__init__(of_this_process)
-        self.id, self.payload, self.attempt, self.token = task.id, task.payload, task.attempt, task.token
+        self.id, self.payload, self.attempt, self.attempts = task.id, task.payload, task.attempt, task.attempts
         self.results, self.writes_may_be_missing = task.results, task.writes_may_be_missing
+        self.offline, self._task = task.offline, task
+
+    @property
+    def token(self) -> int:
+        """The fencing token. It is 0 if the task was claimed without a quorum, until a renewal reaches the voters."""
+        return self._task.token
+
+    @property
+    def provisional(self) -> bool:
+        """True if no quorum has confirmed the claim, its last renewal, or its report."""
+        return self._task.provisional
 
     progress = blocking(AsyncTask.progress)
     renew = blocking(AsyncTask.renew)
@@ -75,6 +86,7 @@ class Queue(Blocking[AsyncQueue]):
     """A queue of tasks."""
 
     push = blocking(AsyncQueue.push)
+    set_offline = blocking(AsyncQueue.set_offline)
 
     def claim(self, *, worker: str | None = None, lease: float = 30, wait: float | None = None) -> Task | None:
         """Returns a task, or None if none has come within `wait` seconds. You must renew its lease."""
@@ -153,6 +165,7 @@ class Tasks(Blocking[AsyncTasks]):
     get = blocking(AsyncTasks.get)
     find = iterating(AsyncTasks.find)
     result = blocking(AsyncTasks.result)
+    wait = blocking(AsyncTasks.wait)
     cancel = blocking(AsyncTasks.cancel)
     retry = blocking(AsyncTasks.retry)
 
@@ -242,6 +255,7 @@ class Client(Blocking[AsyncClient]):
     request = blocking(AsyncClient.request)
     write = blocking(AsyncClient.write)
     flush = blocking(AsyncClient.flush)
+    delivery = blocking(AsyncClient.delivery)
     close = blocking(AsyncClient.close)
 
     @property

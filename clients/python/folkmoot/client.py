@@ -10,6 +10,7 @@ from . import batches, closing, leases
 from .arguments import checked
 from .backlog import Priority
 from .cache import AsyncCache, Waiters
+from .delivery import Delivery, wait_for_delivery
 from .documents import Document, Neighbour, Receipt, check_condition, path_of
 from .drivers import BLOCKING, AsyncioDriver
 from .errors import FolkmootError, OutcomeUnknown, Refused
@@ -17,6 +18,7 @@ from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
 from .locks import AsyncLock, LockOptions
 from .messages import AsyncInbox, Sent
 from .nodes import RELEASE_MAX, Nodes
+from .offline import Offline
 from .request import Request, encode, segment
 from .resources import (
     AsyncConflicts,
@@ -95,7 +97,7 @@ class AsyncClient:
         self._writes = writes = Writes(self._nodes, queue_max, wait if self._BLOCKS else inf)
         self._waiters, self.knowledge = Waiters(driver), AsyncKnowledge(writes)
         self.conflicts, self.history = AsyncConflicts(writes), AsyncHistory(writes)
-        self.schemas = AsyncSchemas(writes)
+        self.schemas, self._offline = AsyncSchemas(writes), Offline(self._nodes)
         self.tasks, self.workers, self.vms = AsyncTasks(writes), AsyncWorkers(writes), AsyncVms(writes)
 
     async def get(self, name: str, *, at: str | None = None, consistency: str | None = None) -> Document | None:
@@ -308,7 +310,7 @@ class AsyncClient:
 
     def queue(self, name: str) -> AsyncQueue:
         """A queue of tasks. It exists as soon as you use it."""
-        return AsyncQueue(self._writes, name)
+        return AsyncQueue(self._writes, self._offline, name)
 
     def lock(self, name: str, **options: Unpack[LockOptions]) -> AsyncLock:
         """A lock of the cluster. Hold it with `with`, or with its method `run`."""
@@ -378,6 +380,15 @@ class AsyncClient:
     async def flush(self) -> None:
         """Waits until each write that is queued now has its result."""
         await self._writes.flush_or_raise()
+
+    async def delivery(self, *, wait: float = 0) -> Delivery:
+        """Tells whether the work so far has reached the rest of the cluster, and waits up to `wait` seconds for that.
+
+        It covers the writes and the reports of this client, and all that its nodes have acknowledged, also before a
+        restart. Of several nodes, it leaves out those that do not answer. So before you wipe a host, ask with a client
+        of only its node. Raises `Unavailable` if no node answers. **Check the result:** it is false if time runs out.
+        """
+        return await wait_for_delivery(self._writes, wait)
 
     async def close(self) -> None:
         """Sends the queued writes, and closes the client. Workers give their tasks back, and locks are released.

@@ -2,6 +2,7 @@
 
 import { Cache, Waiters } from "./cache.js";
 import { limitsOfBrowser } from "./connections.js";
+import { type Delivery, waitForDelivery } from "./delivery.js";
 import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
 import type { BatchWrite, IncrOptions, PatchOptions, PatchStep, UnderLock } from "./documents.js";
 import { checkCondition, pack, pathOf, withUnit } from "./documents.js";
@@ -13,6 +14,7 @@ import { track } from "./marks.js";
 import { Inbox, type InboxOptions, type Priority, type SendOptions, type Sent } from "./messages.js";
 import type { Answer, CallOptions, Platform, Request, RequestOptions } from "./nodes.js";
 import { Nodes, request, segment, socketUrl } from "./nodes.js";
+import { Offline } from "./offline.js";
 import { checkNoMore, checkOptions, signalOf, splitSignal } from "./options.js";
 import { Conflicts, History, Knowledge, Schemas, checkCoverage, pages } from "./resources.js";
 import { type Backoff, Session } from "./retry.js";
@@ -76,6 +78,7 @@ const BROWSER: Platform = {
  */
 export class Client {
   #nodes: Nodes;
+  #offline: Offline;
   #session: Session;
   #writes: Writes;
   #waiters = new Waiters();
@@ -96,6 +99,7 @@ export class Client {
     this.#nodes = new Nodes(platform, [nodes].flat(), options.token, { firstMs, factor, maxMs }, timeoutMs, warn);
     this.#session = new Session(failoverWaitMs, options.staleReads ?? false);
     this.#writes = new Writes(this.#nodes, this.#session, queueMax);
+    this.#offline = new Offline(this.#nodes, this.#writes.session);
     this.tasks = new Tasks(this, this.#nodes, this.#session);
     this.workers = new Workers(this, this.#nodes);
     this.vms = new Vms(this, this.#nodes);
@@ -308,7 +312,7 @@ export class Client {
 
   queue<P = unknown>(name: string, ...more: never[]): Queue<P> {
     checkNoMore("queue", more, "queue(name).work(handler, options)");
-    return new Queue<P>(this.#nodes, this.#writes, name);
+    return new Queue<P>(this.#nodes, this.#writes, this.#offline, name);
   }
 
   cache<V = unknown>(tool: string, ...more: never[]): Cache<V> {
@@ -377,6 +381,18 @@ export class Client {
   async flush(options?: CallOptions): Promise<void> {
     const signal = signalOf("flush", options);
     return unlessAborted(this.#writes.flush(), signal);
+  }
+
+  /**
+   * Tells whether the work so far has reached the rest of the cluster, and waits up to `waitMs` for that.
+   *
+   * It covers the writes and the reports of this client, and all that its nodes have acknowledged, also before a
+   * restart. Of several nodes, it leaves out those that do not answer. So before you wipe a host, ask with a client of
+   * only its node. Rejects with `Unavailable` if no node answers. **Check `delivered`:** it is false if time runs out.
+   */
+  async delivery(options: CallOptions & { waitMs?: number } = {}): Promise<Delivery> {
+    checkOptions("delivery", options, ["waitMs", "signal"]);
+    return waitForDelivery(this.#nodes, this.#session, this.#writes, options.waitMs ?? 0, options.signal);
   }
 
   /**

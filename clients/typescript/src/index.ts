@@ -2,6 +2,7 @@
 
 export type { Cache, ComputeOptions, EntryOptions, Hit } from "./cache.js";
 export { Client, type ClientOptions } from "./client.js";
+export type { Delivery } from "./delivery.js";
 export type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
 export type { Splice } from "./documents.js";
 export type { BatchWrite, IncrOptions, PatchOptions, PatchStep } from "./documents.js";

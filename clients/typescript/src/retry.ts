@@ -4,7 +4,7 @@ import { Behind, type FolkmootError, Refused, Untrusted, isFull, isLasting } fro
 import { EMPTY, merge } from "./token.js";
 
 /** One operation warns at most this often. */
-const WARNING_INTERVAL_MS = 30_000;
+export const WARNING_INTERVAL_MS = 30_000;
 
 /** The pauses between attempts. Each pause is shortened at random by up to a half. */
 export interface Backoff {
@@ -41,12 +41,17 @@ export class Retry {
 
   /** Waits until the next attempt is due. Throws if waiting cannot help. */
   async after(error: FolkmootError, pauseMsMax = Infinity): Promise<void> {
-    if (this.round.push(error) < this.nodes) return;
-    if (!this.round.some((failure) => !(failure instanceof Untrusted))) throw error;
+    if (this.round.push(error) >= this.nodes) await this.afterRound(this.round, pauseMsMax);
+  }
+
+  /** Like `after`, for a caller that knows by itself when it has tried each node. */
+  async afterRound(failures: FolkmootError[], pauseMsMax?: number): Promise<void> {
+    const error = failures.at(-1)!;
+    if (!failures.some((failure) => !(failure instanceof Untrusted))) throw error;
     // All nodes have the same data. So do not wait for another node: the deletion that helps would wait too.
-    const full = this.round.find(isFull);
-    if (!this.isPatient && (full || this.round.every(isLasting))) throw full ?? error;
-    if (!(await this.waitForCatchUp(this.round))) await this.pause(error, pauseMsMax);
+    const full = failures.find(isFull);
+    if (!this.isPatient && (full || failures.every(isLasting))) throw full ?? error;
+    if (!(await this.waitForCatchUp(failures))) await this.pause(error, pauseMsMax);
   }
 
   /**
@@ -112,6 +117,8 @@ export class Session {
   clock?: string;
   /** Counts the times that the clock has failed to cover a write: it was reset, or an outcome was unknown. */
   gaps = 0;
+  /** The clocks that no request waits for, but that a delivery must cover. */
+  private remembered?: string;
 
   constructor(
     readonly failoverWaitMs: number,
@@ -131,7 +138,17 @@ export class Session {
     this.gaps++;
   }
 
+  get clockOfAllWrites(): string | undefined {
+    return this.clock && this.remembered ? merge(this.clock, this.remembered) : (this.clock ?? this.remembered);
+  }
+
+  /** Keeps a clock only for `clockOfAllWrites`, so that it makes no node answer `behind`. */
+  remember(clock?: string | null): void {
+    if (clock) this.remembered = this.remembered ? merge(clock, this.remembered) : clock;
+  }
+
   reset(): void {
+    this.remember(this.clock);
     this.clock = undefined;
     this.gaps++;
   }
