@@ -417,8 +417,9 @@ pub mod alerts {
 /// # Ok(()) }
 /// ```
 pub mod tasks {
+    pub use folkmoot_base::attempts::{Attempt, Outcome};
     pub use folkmoot_base::task_state::TaskState;
-    pub use folkmoot_base::tasks::{Retention, RetentionChange, Task, TaskSpec};
+    pub use folkmoot_base::tasks::{QueueChange, Retention, RetentionChange, Task, TaskSpec};
     #[cfg(feature = "node")]
     pub use folkmoot_fleet::tasks::TaskFilter;
     pub use folkmoot_handles::{AttemptFailed, Claim, Queue, WorkOptions};

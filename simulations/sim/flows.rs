@@ -19,6 +19,7 @@ use folkmoot_core::engine::{AwaitedDurability, Now, Replica, write};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::EscrowAccounts;
 use folkmoot_fleet::host::{FellBehind, locked};
+use folkmoot_fleet::tasks::offline::OfflineState;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
 use folkmoot_fleet::upkeep::{StateFile, UpkeepHost, UpkeepState};
 use folkmoot_fleet::write::WriteError;
@@ -92,6 +93,7 @@ struct HostState {
     taken_up: Mutex<BTreeSet<usize>>,
     drawn: Mutex<u64>,
     queue_index: Mutex<QueueIndex>,
+    offline: Mutex<OfflineState>,
     accounts: EscrowAccounts<Duration>,
 }
 
@@ -416,6 +418,10 @@ impl Host for SimHost {
 
     fn queue_index(&self) -> &Mutex<QueueIndex> {
         &self.0.queue_index
+    }
+
+    fn offline_state(&self) -> &Mutex<OfflineState> {
+        &self.0.offline
     }
 
     fn escrow_accounts(&self) -> &EscrowAccounts<Duration> {

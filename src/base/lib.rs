@@ -10,6 +10,7 @@ pub mod address;
 pub mod advisor;
 pub mod agents;
 pub mod alerts;
+pub mod attempts;
 pub mod audit;
 pub mod cache;
 pub mod capacity;

@@ -41,7 +41,7 @@ impl TaskState {
         }
     }
 
-    /// True if one decision can change this state into `next`.
+    /// True if one decision can change this state into `next`, unless it settles what happened without a quorum.
     pub fn may_become(self, next: Self) -> bool {
         use TaskState::{Cancelled, Claimed, Done, Failed, Pending, Running};
         match (self, next) {

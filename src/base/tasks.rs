@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
+use crate::attempts::{self, ATTEMPTS, Attempt};
 use crate::edit::Edit;
 use crate::lease::LeaseState;
 use crate::session::SessionToken;
@@ -42,6 +43,10 @@ pub struct TaskSpec {
     /// The ids of up to 1,000 existing tasks, in any queue. A worker gets this task only when all of them are done.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<String>,
+    /// True if the task goes on without a quorum, so that it may run on each side of a partition. If this is left out,
+    /// the setting of the queue decides.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offline: Option<bool>,
 }
 
 impl Default for TaskSpec {
@@ -54,13 +59,31 @@ impl Default for TaskSpec {
             backoff_ms: BACKOFF_DEFAULT.as_millis() as u64,
             delay_ms: 0,
             after: Vec::new(),
+            offline: None,
         }
     }
 }
 
 /// The fields that a quorum decides.
-pub const DECIDED: [&str; 9] =
-    ["state", "worker", "attempt", "not_before_ms", "result", "error", "ended_under", ENDED_CLOCK, "expired"];
+pub const DECIDED: [&str; 11] = [
+    "state",
+    "worker",
+    "attempt",
+    ATTEMPT_ID,
+    ROUND,
+    "not_before_ms",
+    "result",
+    "error",
+    "ended_under",
+    ENDED_CLOCK,
+    "expired",
+];
+/// The field for [`Task::attempt_id`].
+pub const ATTEMPT_ID: &str = "attempt_id";
+/// The field for [`Task::round`].
+pub const ROUND: &str = "round";
+/// The field for [`Task::offline`], and for the default of a queue.
+pub const OFFLINE: &str = "offline";
 /// The field for [`Task::pushed_clock`].
 pub const PUSHED_CLOCK: &str = "pushed_clock";
 /// The field for [`Task::ended_clock`].
@@ -103,6 +126,8 @@ impl fmt::Display for Blocker {
         let reason = match self.state {
             None => "missing",
             Some(TaskState::Pending) if self.stuck => "stuck",
+            // Only offline tasks go on after a provisional result.
+            Some(TaskState::Done) => "done provisionally",
             Some(state) => state.name(),
         };
         write!(f, "{} ({reason})", self.id)
@@ -127,6 +152,22 @@ pub struct Task {
     pub created_ms: u64,
     /// The number of attempts so far, including the current one.
     pub attempt: u32,
+    /// The id of the latest attempt.
+    #[serde(default)]
+    pub attempt_id: Option<String>,
+    /// How often the task was retried by hand.
+    #[serde(default)]
+    pub round: u32,
+    /// The last 16 attempts, and all that the voters have not settled yet. The oldest comes first.
+    #[serde(default)]
+    pub attempts: Vec<Attempt>,
+    /// True if the task goes on without a quorum.
+    #[serde(default)]
+    pub offline: bool,
+    /// True if an attempt has changed the task without a quorum, and the voters have not settled that yet. An offline
+    /// task already shows the outcome, which the other side of a partition may still overrule.
+    #[serde(default)]
+    pub provisional: bool,
     /// The task fails for good after this many attempts.
     pub max_attempts: u32,
     /// The pause before the first retry, in milliseconds.
@@ -188,7 +229,7 @@ impl Task {
         let count = |field: &str| number(field).and_then(|n| u32::try_from(n).ok());
         let clock = |field: &str| text(field).unwrap_or_default().parse().unwrap_or(SessionToken::INCOMPLETE);
         let after = fields.get(AFTER).and_then(Json::as_array).into_iter().flatten();
-        Self {
+        let mut task = Self {
             id: id.to_owned(),
             state: text("state").and_then(|name| name.parse().ok()).unwrap_or(TaskState::Pending),
             queue: text("queue").unwrap_or(QUEUE_DEFAULT).to_owned(),
@@ -196,6 +237,11 @@ impl Task {
             priority: fields.get("priority").and_then(Json::as_i64).unwrap_or_default(),
             created_ms: created_ms.unwrap_or_default(),
             attempt: count("attempt").unwrap_or_default(),
+            attempt_id: text(ATTEMPT_ID).map(str::to_owned),
+            round: count(ROUND).unwrap_or_default(),
+            attempts: Vec::new(),
+            offline: fields.get(OFFLINE).and_then(Json::as_bool).unwrap_or_default(),
+            provisional: false,
             max_attempts: count("max_attempts").unwrap_or(ATTEMPTS_DEFAULT),
             backoff_ms: number("backoff_ms").unwrap_or(BACKOFF_DEFAULT.as_millis() as u64),
             not_before_ms: ["not_before_ms", DUE_MS, FROM_MS].into_iter().find_map(number).unwrap_or_default(),
@@ -214,7 +260,24 @@ impl Task {
             cancel: fields.get("cancel").and_then(Json::as_bool).unwrap_or_default(),
             lease: None,
             stale,
-        }
+        };
+        task.attempts = attempts::read(&task, fields.get(ATTEMPTS).and_then(Json::as_object));
+        task
+    }
+
+    /// The attempt with this id, if the task remembers it.
+    pub fn attempt_with(&self, id: &str) -> Option<&Attempt> {
+        self.attempts.iter().find(|attempt| attempt.id == id)
+    }
+
+    /// The attempt that has the task, or had it last.
+    pub fn latest_attempt(&self) -> Option<&Attempt> {
+        self.attempt_with(self.attempt_id.as_deref()?)
+    }
+
+    /// True if this attempt has the task.
+    pub fn is_held_by(&self, attempt: &Attempt) -> bool {
+        self.state.is_held() && self.attempt_id.as_ref() == Some(&attempt.id)
     }
 
     /// True if the document shows the decisions about a deleted task with the same id.
@@ -269,6 +332,26 @@ pub struct RetentionChange {
     pub retention_ms: Option<u64>,
     /// The time for failed tasks, with the same limits.
     pub failed_retention_ms: Option<u64>,
+}
+
+/// Changes the settings of a queue. A missing field stays unchanged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct QueueChange {
+    /// How long done and cancelled tasks stay, in milliseconds: from one second to 3,650 days. It also applies to tasks
+    /// that have already finished.
+    pub retention_ms: Option<u64>,
+    /// The time for failed tasks, with the same limits.
+    pub failed_retention_ms: Option<u64>,
+    /// Whether new tasks are offline tasks, unless they say otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offline: Option<bool>,
+}
+
+impl From<RetentionChange> for QueueChange {
+    fn from(RetentionChange { retention_ms, failed_retention_ms }: RetentionChange) -> Self {
+        Self { retention_ms, failed_retention_ms, offline: None }
+    }
 }
 
 impl Retention {

@@ -45,7 +45,16 @@ impl TaskSpecArgs {
     fn of(self, queue: String) -> Result<TaskSpec, Error> {
         let Self { payload, priority, max_attempts, backoff, delay, after } = self;
         let payload = input::value(&payload)?;
-        Ok(TaskSpec { queue, payload, priority, max_attempts, backoff_ms: backoff.0, delay_ms: delay.0, after })
+        Ok(TaskSpec {
+            queue,
+            payload,
+            priority,
+            max_attempts,
+            backoff_ms: backoff.0,
+            delay_ms: delay.0,
+            after,
+            offline: None,
+        })
     }
 }
 
@@ -220,7 +229,8 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
         TaskCommand::Progress { id, progress: Some(progress), token } => {
             let inherited = variable(job::TASK_FENCING_TOKEN).filter(|_| variable(job::TASK).as_ref() == Some(&id));
             let inherited = inherited.filter(|_| token.is_none()).and_then(|token| token.parse().ok());
-            let request = TaskProgress { token: token.or(inherited), progress: input::value(&progress)? };
+            let request =
+                TaskProgress { attempt_id: None, token: token.or(inherited), progress: input::value(&progress)? };
             match tasks.progress(&id, &request).await {
                 // A script with `set -e` must not fail its task because the voters were away for a moment.
                 Err(error) if inherited.is_some() && error.is_temporary() => {
@@ -230,14 +240,16 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
                 receipt => output.either(&receipt?, || format!("task {id} is at {progress}")),
             }
         }
-        TaskCommand::Complete { held: HoldArgs { id, token }, result } => {
-            tell(tasks.complete(&id, &TaskResult { token, result: input::value(&result)? }).await?)
-        }
+        TaskCommand::Complete { held: HoldArgs { id, token }, result } => tell(
+            tasks
+                .complete(&id, &TaskResult { attempt_id: None, token: Some(token), result: input::value(&result)? })
+                .await?,
+        ),
         TaskCommand::Fail { held: HoldArgs { id, token }, error, no_retry } => {
-            tell(tasks.fail(&id, &TaskFailure { token, error, retry: !no_retry }).await?)
+            tell(tasks.fail(&id, &TaskFailure { attempt_id: None, token: Some(token), error, retry: !no_retry }).await?)
         }
         TaskCommand::GiveBack { held: HoldArgs { id, token }, cancelled } => {
-            tell(tasks.give_back(&id, &TaskGivenBack { token, cancelled }).await?)
+            tell(tasks.give_back(&id, &TaskGivenBack { attempt_id: None, token: Some(token), cancelled }).await?)
         }
         TaskCommand::Cancel(Id { id }) => output.answer(tasks.cancel(&id).await?, |task| match task.state {
             TaskState::Cancelled => format!("task {id} is cancelled"),

@@ -144,11 +144,15 @@ impl RemoteLease {
                 drop(locks.release_and_dismiss_warning(name, token).await?)
             }
             (Leased::Lock, _) => drop(locks.release(name, token).await?),
-            (_, End::Done(result)) => drop(tasks.complete(name, &TaskResult { token, result }).await?),
-            (_, End::Failed { error, retry }) => drop(tasks.fail(name, &TaskFailure { token, error, retry }).await?),
+            (_, End::Done(result)) => {
+                drop(tasks.complete(name, &TaskResult { attempt_id: None, token: Some(token), result }).await?)
+            }
+            (_, End::Failed { error, retry }) => {
+                drop(tasks.fail(name, &TaskFailure { attempt_id: None, token: Some(token), error, retry }).await?)
+            }
             (_, end) => {
                 let cancelled = matches!(end, End::Cancelled);
-                tasks.give_back(name, &TaskGivenBack { token, cancelled }).await?;
+                tasks.give_back(name, &TaskGivenBack { attempt_id: None, token: Some(token), cancelled }).await?;
             }
         }
         Ok(())
@@ -178,7 +182,7 @@ impl backend::Leased for RemoteLease {
 
     fn progress(&self, progress: Value) -> Reply<'_, ()> {
         Box::pin(async move {
-            let report = &TaskProgress { token: Some(self.token), progress };
+            let report = &TaskProgress { attempt_id: None, token: Some(self.token), progress };
             let send = |client: Client| async move { client.tasks().progress(&self.name, report).await.map(drop) };
             Ok(self.nodes.each(DECISION_TIME, send).await?)
         })

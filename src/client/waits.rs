@@ -184,6 +184,6 @@ impl CacheClient<'_> {
 
 fn give_back(client: Client, claim: &TaskClaim) -> Undo {
     let id = claim.task.id.clone();
-    let request = TaskGivenBack { token: claim.token, cancelled: false };
+    let request = TaskGivenBack { attempt_id: None, token: Some(claim.token), cancelled: false };
     Undo::of(async move { client.tasks().give_back(&id, &request).await })
 }

@@ -11,6 +11,9 @@ use serde_json::Value;
 
 use super::Page;
 
+/// The name and the value of the header that lets a node without a quorum answer a request about a task.
+pub const PROVISIONAL: (&str, &str) = ("Folkmoot-Provisional", "allow");
+
 /// A page of tasks, in the order of their ids.
 pub type TaskPage = Page<Task>;
 
@@ -33,7 +36,7 @@ pub struct TaskClaim {
     /// The result of each prerequisite of the task, by its id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub results: BTreeMap<String, Value>,
-    /// The fencing token. It grows whenever another worker gets the task, and never shrinks.
+    /// The fencing token. It grows whenever the voters give the task to another worker. A provisional claim has 0.
     pub token: u64,
     /// The milliseconds until the lease ends, unless it is renewed.
     pub expires_in_ms: u64,
@@ -48,12 +51,28 @@ pub struct TaskClaim {
 /// The renewed lease of a task.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TaskRenewed {
-    /// The fencing token that the holder got with its lease.
+    /// The fencing token. An offline task can get a new one after a partition.
     pub token: u64,
     /// The milliseconds until the lease ends, unless it is renewed.
     pub expires_in_ms: u64,
     /// True if the worker must stop.
     pub cancel: bool,
+    /// True if the node has renewed the lease of an offline task without a quorum.
+    #[serde(default)]
+    pub provisional: bool,
+}
+
+/// Names the attempt that a request is about.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TaskHold {
+    /// The fencing token that the holder got with its lease.
+    #[serde(default, deserialize_with = "crate::condition::never_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub token: Option<u64>,
+    /// The id of the attempt, which can take the place of the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attempt_id: Option<String>,
 }
 
 /// Gives a task back.
@@ -61,7 +80,12 @@ pub struct TaskRenewed {
 #[serde(deny_unknown_fields)]
 pub struct TaskGivenBack {
     /// The fencing token that the holder got with its lease.
-    pub token: u64,
+    #[serde(default, deserialize_with = "crate::condition::never_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub token: Option<u64>,
+    /// The id of the attempt, which can take the place of the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attempt_id: Option<String>,
     /// True if the worker stopped because the task has to be cancelled.
     #[serde(default)]
     pub cancelled: bool,
@@ -75,6 +99,9 @@ pub struct TaskProgress {
     #[serde(default, deserialize_with = "crate::condition::never_null", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64")]
     pub token: Option<u64>,
+    /// The id of the attempt, which can take the place of the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attempt_id: Option<String>,
     /// Any JSON value.
     pub progress: Value,
 }
@@ -84,7 +111,12 @@ pub struct TaskProgress {
 #[serde(deny_unknown_fields)]
 pub struct TaskResult {
     /// The fencing token that the holder got with its lease.
-    pub token: u64,
+    #[serde(default, deserialize_with = "crate::condition::never_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub token: Option<u64>,
+    /// The id of the attempt, which can take the place of the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attempt_id: Option<String>,
     /// The output of the task: any JSON value.
     #[serde(default, deserialize_with = "super::UniqueKeys::value")]
     pub result: Value,
@@ -95,7 +127,12 @@ pub struct TaskResult {
 #[serde(deny_unknown_fields)]
 pub struct TaskFailure {
     /// The fencing token that the holder got with its lease.
-    pub token: u64,
+    #[serde(default, deserialize_with = "crate::condition::never_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub token: Option<u64>,
+    /// The id of the attempt, which can take the place of the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attempt_id: Option<String>,
     /// Why the attempt failed.
     pub error: String,
     /// If false, the task fails permanently, even if it has attempts left.
@@ -241,6 +278,9 @@ pub struct QueueView {
     pub stuck: u64,
     /// The longest time that a task has been ready for a worker, in milliseconds. Null if no task is ready.
     pub waiting_ms: Option<u64>,
+    /// True if new tasks go on without a quorum, unless they say otherwise.
+    #[serde(default)]
+    pub offline: bool,
     /// How long the queue keeps finished tasks.
     #[serde(flatten)]
     pub retention: Retention,

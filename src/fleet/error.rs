@@ -72,8 +72,10 @@ impl Classified for TaskError {
             Self::NotFound(_) => ErrorKind::NotFound,
             Self::Exists(_) => ErrorKind::PreconditionFailed,
             Self::Claimed { .. } => ErrorKind::Held,
+            Self::Superseded(_) => ErrorKind::NotHolder,
             Self::Contended(_) => ErrorKind::Unavailable,
             Self::State { .. }
+            | Self::GateClosed
             | Self::Cancelled
             | Self::Expired
             | Self::Early { .. }

@@ -21,6 +21,7 @@ use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
 
 use super::capacity::EscrowAccounts;
+use super::tasks::offline::OfflineState;
 use super::tasks::queue_index::QueueIndex;
 use super::write::{Broken, WriteError};
 
@@ -133,6 +134,9 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
 
     /// The index of the waiting tasks.
     fn queue_index(&self) -> &Mutex<QueueIndex>;
+
+    /// What this process remembers in order to hand out tasks without a quorum.
+    fn offline_state(&self) -> &Mutex<OfflineState>;
 
     /// The rights of this process to place things on workers.
     fn escrow_accounts(&self) -> &EscrowAccounts<Self::Time>;

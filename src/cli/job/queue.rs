@@ -379,9 +379,24 @@ impl Worker<'_> {
         let report = |client: Client| async move {
             let tasks = client.tasks();
             match ended.clone() {
-                Ended::Done { result } => tasks.complete(id, &TaskResult { token, result }).await,
-                Ended::Failed { error, retry } => tasks.fail(id, &TaskFailure { token, error, retry }).await,
-                other => tasks.give_back(id, &TaskGivenBack { token, cancelled: other == Ended::Cancelled }).await,
+                Ended::Done { result } => {
+                    tasks.complete(id, &TaskResult { attempt_id: None, token: Some(token), result }).await
+                }
+                Ended::Failed { error, retry } => {
+                    tasks.fail(id, &TaskFailure { attempt_id: None, token: Some(token), error, retry }).await
+                }
+                other => {
+                    tasks
+                        .give_back(
+                            id,
+                            &TaskGivenBack {
+                                attempt_id: None,
+                                token: Some(token),
+                                cancelled: other == Ended::Cancelled,
+                            },
+                        )
+                        .await
+                }
             }
         };
         tokio::select! {

@@ -267,6 +267,11 @@ mutants! {
     RoundsByWallClock, "rounds-by-wall-clock", "the clean-up waits until the wall clock of each member has reached its own";
     PrerequisiteNotAwaited, "prerequisite-not-awaited", "a task can be claimed once its prerequisites have a worker";
     PrerequisiteDeleted, "prerequisite-deleted", "the retention deletes a task that another one still waits for";
+    ReportDropped, "report-dropped", "a provisional report is settled without changing its task";
+    LateReportWins, "late-report-wins", "the report on an ordinary task counts although a later attempt has begun";
+    NeverSettled, "never-settled", "provisional reports stay provisional after the heal";
+    OfflineAtOnce, "offline-at-once", "a node hands out offline tasks as soon as it has no quorum";
+    OrdinaryOffline, "ordinary-offline", "a node without a quorum renews the lease of an ordinary task";
     CatchUpUntold, "catch-up-untold", "watches are not told of the documents that a catch-up has changed";
     KeyEndsEarly, "key-ends-early", "an idempotency key is forgotten after half of its time";
     LeaseGuessed, "lease-guessed", "a member that does not vote says that every lease is held";

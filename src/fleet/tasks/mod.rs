@@ -2,10 +2,12 @@
 //!
 //! | field | merges | rule |
 //! |---|---|---|
-//! | `state`, `worker`, `attempt`, `not_before_ms`, `result`, `error`, `ended_under`, `expired` | decided by a quorum, under the lock of the task's document | legal transitions, one worker, one token |
+//! | `state`, `worker`, `attempt`, `attempt_id`, `round`, `not_before_ms`, `result`, `error`, `ended_under`, `expired` | decided by a quorum, under the lock of the task's document | legal transitions, one worker, one token |
 //! | `queue`, `payload`, `priority`, `max_attempts`, `backoff_ms`, `created_ms` | written once, when the task is created | |
 //! | `after`, `earlier_results`, `from_ms` | written once; plain writes cannot change them | the tasks that must be done first |
 //! | `pushed_clock`, `ended_clock` | written once; decided by a quorum | the writes that the task [brings](crate::handover) |
+//! | `offline` | `flag`, written once | the task goes on without a quorum: see [`offline`] |
+//! | `attempts` | `map` of `lww` | the history, and the reports that await their [`settlement`] |
 //! | `progress` | `lww` | written by one worker at a time |
 //! | `cancel` | `flag` | a request on either side of a partition is kept |
 //!
@@ -13,28 +15,34 @@
 //! result. `max_attempts` limits the number of runs. After a lease has ended, the old worker and the new worker may run
 //! the task at the same time. They have different tokens.
 
+pub mod attempts;
+mod holding;
+pub mod offline;
 mod prerequisites;
 pub(crate) mod queue;
 pub mod queue_index;
 pub mod retention;
+pub mod settlement;
 mod task;
 pub mod workflow;
 
 use std::collections::BTreeSet;
 
+pub use folkmoot_base::attempts::{ATTEMPTS, Attempt, Outcome};
 pub use folkmoot_base::task_state::TaskState;
 pub use folkmoot_base::tasks::{
-    AFTER, ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, Blocker, DUE_MS, EARLIER_RESULTS, FROM_MS, PUSHED_CLOCK,
-    QUEUE_DEFAULT, TaskSpec,
+    AFTER, ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, Blocker, DUE_MS, EARLIER_RESULTS, FROM_MS, OFFLINE,
+    PUSHED_CLOCK, QUEUE_DEFAULT, QueueChange, TaskSpec,
 };
 use folkmoot_core::document::AddressError;
+pub use holding::{Hold, Renewed};
 pub use prerequisites::PREREQUISITES_MAX;
 pub use queue::Queue;
 pub use queue_index::TaskFilter;
 pub use retention::{Retention, RetentionChange};
 use serde_json::{Map, Value as Json, json};
 pub use task::{Ended, Task, decision_of_backup, restored};
-pub use workflow::{Claim, Renewed, Tasks};
+pub use workflow::{Claim, Tasks};
 
 pub use super::name::NAME_MAX;
 use super::name::{NameError, check_name};
@@ -117,6 +125,18 @@ pub enum TaskError {
     /// The error text exceeds its size limit.
     #[error("the error text of a failed task can have at most {ERROR_MAX} bytes")]
     TooLong,
+    /// The result may not fit beside the other decided fields, and the voters cannot be asked.
+    #[error("a result that is reported without the lease of a quorum can have 60 KiB: put the data into a document")]
+    ResultTooLarge,
+    /// The attempt of the request no longer has this task.
+    #[error("this attempt no longer has task `{0}`: it has ended, or the task has gone on without it. Stop the work")]
+    Superseded(String),
+    /// Members of an older version may still run.
+    #[error(
+        "offline tasks need version 0.6 on all members: finish the upgrade. `folkmoot status` shows for whom the gate \
+         waits"
+    )]
+    GateClosed,
     /// The id belongs to an agent of a task.
     #[error("`{0}` belongs to an agent of a task: the id of a task cannot contain `/agents/`")]
     NotATask(String),
@@ -179,6 +199,9 @@ pub fn fields_of(spec: &TaskSpec, now_ms: u64) -> Result<Map<String, Json>, Task
         let mut seen = BTreeSet::new();
         fields[AFTER] = spec.after.iter().filter(|id| seen.insert(*id)).cloned().collect();
     }
+    if spec.offline == Some(true) {
+        fields[OFFLINE] = true.into();
+    }
     let Json::Object(fields) = fields else { return Ok(Map::new()) };
     Ok(fields)
 }
@@ -209,7 +232,7 @@ mod tests {
     fn task_fields_are_declared_and_decided_fields_have_the_type_quorum() {
         let schema = builtin(COLLECTION).unwrap();
         let fields = fields_of(&TaskSpec { after: vec!["a".into()], ..TaskSpec::default() }, 5).unwrap();
-        let plain = fields.keys().map(String::as_str).chain(["progress", "cancel", EARLIER_RESULTS]);
+        let plain = fields.keys().map(String::as_str).chain(["progress", "cancel", EARLIER_RESULTS, ATTEMPTS, OFFLINE]);
         for name in plain {
             assert!(schema.field(name).is_some_and(|field| field.kind != FieldKind::Quorum), "{name}");
         }

@@ -13,7 +13,7 @@ use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::session::SessionToken;
 use serde_json::{Map, Value as Json};
 
-use super::workflow::{address, read};
+use super::workflow::{address, read_decided_part};
 use super::{Blocker, Task, TaskError, TaskState, Tasks, is_task};
 use crate::deciding::read_decided;
 use crate::handover::wait_until;
@@ -35,6 +35,8 @@ pub(super) struct TaskInputs {
     pub writes: SessionToken,
     /// The prerequisites that are not done.
     pub blockers: Vec<Blocker>,
+    /// For each result that is provisional, the attempt that has reported it.
+    pub provisional: BTreeMap<String, String>,
 }
 
 impl<H: Host> Tasks<H> {
@@ -81,9 +83,26 @@ impl<H: Host> Tasks<H> {
         inputs
     }
 
+    /// Like [`Tasks::inputs`], with the provisional results of offline prerequisites.
+    pub(super) fn provisional_inputs(&self, task: &Task) -> TaskInputs {
+        let mut inputs = self.inputs(task);
+        for blocker in std::mem::take(&mut inputs.blockers) {
+            match self.get(&blocker.id) {
+                Ok(Task {
+                    state: TaskState::Done, provisional: true, attempt_id: Some(attempt_id), result, ..
+                }) => {
+                    inputs.results.insert(blocker.id.clone(), result.unwrap_or_default());
+                    inputs.provisional.insert(blocker.id, attempt_id);
+                }
+                _ => inputs.blockers.push(blocker),
+            }
+        }
+        inputs
+    }
+
     /// Asks the voters about the prerequisites of a task, because they may have just been completed at another node.
     pub(super) async fn refresh_prerequisites(&self, id: &str) -> Result<(), TaskError> {
-        for blocker in self.get(id)?.blocked_by {
+        for blocker in self.decided(id)?.blocked_by {
             if blocker.state.is_some() {
                 read_decided(&self.host, &address(&blocker.id)?).await?;
             }
@@ -112,7 +131,7 @@ impl<H: Host> Tasks<H> {
     /// A task whose retention has ended has lost its result, and so counts as deleted.
     fn prerequisite(&self, id: &str) -> Option<Task> {
         let (fields, stale) = read_fields(&self.host, &address(id).ok().filter(|_| is_task(id))?)?;
-        Some(read(&self.host, id, &fields, stale)).filter(|task| !task.is_expired())
+        Some(read_decided_part(&self.host, id, &fields, stale)).filter(|task| !task.is_expired())
     }
 }
 
@@ -121,29 +140,33 @@ impl<H: Host> Tasks<H> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PrerequisiteState {
     Done,
+    /// It is done on this side of a partition, which is enough for offline tasks.
+    Provisional,
     /// Workers can still complete it.
     Open,
     /// It has failed, is cancelled or deleted, or waits for such a task. The tasks of a circle are stuck too.
     Stuck,
 }
 
-/// Counts the prerequisites of one task that are not done, and how many of those are stuck. The task is blocked while
-/// `undone` is above 0.
+/// Counts the prerequisites of one task that are not done, and how many of those are stuck or provisional.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct PrerequisiteCounts {
     pub undone: u32,
     pub stuck: u32,
+    pub provisional: u32,
 }
 
 impl PrerequisiteCounts {
     pub fn add(&mut self, outlook: PrerequisiteState) {
         self.undone += u32::from(outlook != PrerequisiteState::Done);
         self.stuck += u32::from(outlook == PrerequisiteState::Stuck);
+        self.provisional += u32::from(outlook == PrerequisiteState::Provisional);
     }
 
     pub fn remove(&mut self, outlook: PrerequisiteState) {
         self.undone -= u32::from(outlook != PrerequisiteState::Done);
         self.stuck -= u32::from(outlook == PrerequisiteState::Stuck);
+        self.provisional -= u32::from(outlook == PrerequisiteState::Provisional);
     }
 }
 
@@ -160,7 +183,7 @@ pub(super) struct DependencyGraph {
 
 impl DependencyGraph {
     pub fn edges_of(task: &Task) -> Edges {
-        let after = task.after.iter().filter(|_| task.state != TaskState::Done);
+        let after = task.after.iter().filter(|_| task.state != TaskState::Done || task.provisional);
         after.map(|id| (id.as_str().into(), !task.earlier_results.contains_key(id))).collect()
     }
 

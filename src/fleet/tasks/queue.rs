@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use folkmoot_core::engine::paxos::decision::check_lease;
 
+use super::attempts::own_name;
+use super::offline::{self, TURN, reached_hosts};
 use super::{Claim, TaskError, Tasks, check_queue, check_worker};
 use crate::deciding::DecideError;
 use crate::host::{Host, either, locked, timeout_at};
@@ -28,12 +30,18 @@ pub struct Queue<H> {
     pub host: H,
     /// The name of the queue.
     pub name: String,
+    allows_provisional: bool,
 }
 
 impl<H: Host> Queue<H> {
     /// Makes a handle whose operations run on `host`.
     pub fn on(host: H, name: &str) -> Self {
-        Self { host, name: name.to_owned() }
+        Self { host, name: name.to_owned(), allows_provisional: false }
+    }
+
+    /// Lets this node hand out offline tasks while it has no quorum.
+    pub fn allowing_provisional(self, allows_provisional: bool) -> Self {
+        Self { allows_provisional, ..self }
     }
 
     /// The name of the queue.
@@ -65,12 +73,19 @@ impl<H: Host> Queue<H> {
         check_worker(worker)?;
         check_queue(&self.name)?;
         check_lease(lease).map_err(LockError::from)?;
-        self.host.read_replica(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?;
+        let tasks = Tasks::on(self.host.clone());
+        if !self.may_work_offline() {
+            tasks.check_quorum()?;
+        }
         let deadline = self.host.monotonic_now() + wait.min(WAIT_MAX);
         loop {
             // Read the change counter before trying to claim, so that every later change wakes this request.
             let changes = self.host.change_count();
-            if let Some(claim) = self.claim_now(worker, lease).await? {
+            let no_quorum = tasks.check_quorum().err().filter(|_| self.may_work_offline());
+            let is_offline = no_quorum.is_some() && tasks.works_offline();
+            if (no_quorum.is_none() || is_offline)
+                && let Some(claim) = self.claim_now(worker, lease, is_offline).await?
+            {
                 return Ok(Some(claim));
             }
             let now = self.host.monotonic_now();
@@ -80,30 +95,50 @@ impl<H: Host> Queue<H> {
                 return Err(DecideError::ShuttingDown.into());
             }
             if now >= deadline {
-                return Ok(None);
+                return no_quorum.filter(|_| !is_offline).map_or(Ok(None), Err);
             }
-            let look = (now + self.next_due_in().min(POLL_INTERVAL)).min(deadline);
+            // The turn of this node for a task comes without a change.
+            let poll_interval = if is_offline && self.has_ready() { TURN / 2 } else { POLL_INTERVAL };
+            let look = (now + self.next_due_in().min(poll_interval)).min(deadline);
             if either(&mut stop, timeout_at(&self.host, look, self.host.wait_for_change(changes))).await.is_ok() {
                 return Ok(None);
             }
         }
     }
 
-    async fn claim_now(&self, worker: &str, lease: Duration) -> Result<Option<Claim<H::Time>>, TaskError> {
+    /// True if the request allows a provisional claim, and the queue has offline tasks or will get them.
+    fn may_work_offline(&self) -> bool {
+        self.allows_provisional
+            && (Tasks::on(self.host.clone()).with_index(|index| index.has_offline_tasks(&self.name))
+                || self.host.read_replica(|replica| offline::is_default_of(replica, &self.name)))
+    }
+
+    async fn claim_now(
+        &self,
+        worker: &str,
+        lease: Duration,
+        is_offline: bool,
+    ) -> Result<Option<Claim<H::Time>>, TaskError> {
         if !self.has_ready() || admit(&self.host, worker).await.is_err() {
             return Ok(None);
         }
         let mut lost = BTreeSet::new();
+        let tasks = Tasks::on(self.host.clone());
         let rank = self.rank();
         while lost.len() < LOST_MAX {
-            let Some(picked) = self.pick(rank, &lost) else { return Ok(None) };
-            match Tasks::on(self.host.clone()).claim_admitted(&picked.id, worker, lease).await {
+            let picked = if is_offline { self.pick_offline(&lost) } else { self.pick(rank, &lost) };
+            let Some(picked) = picked else { return Ok(None) };
+            let claimed = match is_offline {
+                true => tasks.claim_offline(&picked.id, worker, lease, picked.is_own_turn).await,
+                false => tasks.claim_admitted(&picked.id, worker, lease).await,
+            };
+            match claimed {
                 Ok(claim) => return Ok(Some(claim)),
                 Err(TaskError::Withheld(_)) => return Ok(None),
                 Err(TaskError::Claimed { .. } | TaskError::Contended(_)) => self.mark_contended(),
                 Err(TaskError::State { state, .. }) if state.is_held() => self.mark_contended(),
                 // The task was deleted or has ended.
-                Err(TaskError::NotFound(_)) => {}
+                Err(TaskError::NotFound(_) | TaskError::Write(WriteError::NotFound { .. })) => {}
                 Err(
                     TaskError::State { .. } | TaskError::Cancelled | TaskError::Early { .. } | TaskError::Blocked(_),
                 ) => {}
@@ -128,7 +163,16 @@ impl<H: Host> Queue<H> {
         let mut queue_index = locked(self.host.queue_index());
         queue_index.refresh(&self.host);
         let id = queue_index.pick(&self.name, rank, lost, self.host.now().mono_ms())?;
-        Some(PickedTask { host: &self.host, id })
+        Some(PickedTask { host: &self.host, id, is_own_turn: true })
+    }
+
+    fn pick_offline(&self, lost: &BTreeSet<String>) -> Option<PickedTask<'_, H>> {
+        let (here, reached) = self.host.read_replica(|replica| (own_name(replica), reached_hosts(replica)));
+        let mut queue_index = locked(self.host.queue_index());
+        queue_index.refresh(&self.host);
+        let (id, is_own_turn) =
+            queue_index.pick_offline(&self.name, &here?, &reached, lost, self.host.now().mono_ms())?;
+        Some(PickedTask { host: &self.host, id, is_own_turn })
     }
 
     fn mark_contended(&self) {
@@ -155,6 +199,8 @@ impl<H: Host> Queue<H> {
 struct PickedTask<'a, H: Host> {
     host: &'a H,
     id: String,
+    /// False if another node without a quorum has more right to the task.
+    is_own_turn: bool,
 }
 
 impl<H: Host> Drop for PickedTask<'_, H> {

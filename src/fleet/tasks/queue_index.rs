@@ -11,9 +11,10 @@ use folkmoot_core::engine::Now;
 use folkmoot_core::engine::arrivals::STAMP_ERROR_MS;
 use folkmoot_core::engine::hooks::Mutant;
 
+use super::offline::Rivals;
 use super::prerequisites::{DependencyGraph, Edges, PrerequisiteCounts, PrerequisiteState};
 use super::workflow::read;
-use super::{Blocker, COLLECTION, Task, TaskState, is_task};
+use super::{ATTEMPTS, Blocker, COLLECTION, Outcome, Task, TaskState, is_task};
 use crate::host::{FellBehind, Host, read_fields};
 
 /// The depth of a queue: the number of its tasks in each state.
@@ -24,6 +25,10 @@ const CONTENDED_MS: u64 = 500;
 /// In a contended queue, a node skips `rank * CLAIM_STRIDE` tasks. The stride is roughly the number of tasks that one
 /// node claims at the same time.
 const CLAIM_STRIDE: usize = 4;
+/// A node without a quorum chooses among this many of the first offline tasks.
+const OFFLINE_CHOICE: usize = 64;
+/// A queue remembers this many of the nodes that have served its offline tasks.
+const SERVING_HOSTS_MAX: usize = 1_024;
 
 /// The conditions by which a list selects tasks. The default selects all.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,6 +80,10 @@ pub struct QueueIndex {
     held: BTreeSet<String>,
     /// The same tasks, by worker.
     held_by: BTreeMap<String, BTreeSet<String>>,
+    /// Tasks with a provisional entry. The value is true if its attempt has ended, so that the voters can settle it.
+    unsettled: BTreeMap<String, bool>,
+    /// Offline tasks with a running attempt, which need not be the one that holds the task.
+    running_offline: BTreeSet<String>,
 }
 
 /// The summary that the [`QueueIndex`] keeps of one task: just enough to order, count and select it without reading its
@@ -95,6 +104,10 @@ struct IndexedTask {
     /// True if a task that is not done has this one as a prerequisite.
     is_needed: bool,
     is_expired: bool,
+    is_offline: bool,
+    /// True if the voters have not decided `state` yet.
+    is_provisional: bool,
+    is_unsettled: bool,
 }
 
 /// The sort key of a task in its queue: higher priorities come first, then older tasks. Both times are the time of the
@@ -114,6 +127,12 @@ struct IndexedQueue {
     worked_ms: Option<i64>,
     /// Tasks that can be handed out, in order.
     ready: BTreeSet<(QueueSortKey, Arc<str>)>,
+    /// The offline tasks among them.
+    ready_offline: BTreeSet<(QueueSortKey, Arc<str>)>,
+    /// The number of offline tasks, in any state.
+    offline: u64,
+    /// The nodes that have served offline tasks, each with the time of its last attempt, like `since_ms`.
+    serving_hosts: BTreeMap<String, i64>,
     /// Tasks that are not due yet, sorted by due time.
     later: BTreeSet<(u64, Arc<str>)>,
     /// Pending tasks that wait for a prerequisite. A claim never looks at them.
@@ -128,6 +147,16 @@ impl QueueIndex {
     /// True if the index has this task, and it is done, failed or cancelled.
     pub fn is_finished(&self, id: &str) -> bool {
         self.tasks.get(id).is_some_and(|task| task.state.is_finished())
+    }
+
+    /// True if the task shows a state that the voters have not decided yet.
+    pub fn is_provisional(&self, id: &str) -> bool {
+        self.tasks.get(id).is_some_and(|task| task.is_provisional)
+    }
+
+    /// True if the index has this task, and it goes on without a quorum.
+    pub fn is_offline(&self, id: &str) -> bool {
+        self.tasks.get(id).is_some_and(|task| task.is_offline)
     }
 
     /// True if the index remembers nothing about any task.
@@ -211,6 +240,8 @@ impl QueueIndex {
         self.with_leftovers.clear();
         self.held.clear();
         self.held_by.clear();
+        self.unsettled.clear();
+        self.running_offline.clear();
         host.document_names(&format!("{COLLECTION}/")).iter().for_each(|name| self.index_document(host, name));
     }
 
@@ -223,12 +254,15 @@ impl QueueIndex {
         let now = host.now();
         self.with_leftovers.remove(address.id());
         self.with_leftovers.extend(task.iter().filter(|task| task.has_leftovers()).map(|task| task.id.clone()));
+        self.index_attempts(address.id(), task.as_ref());
         let Some(task) = task else { return self.update(address.id(), None, Edges::new()) };
-        let [age_ms, state_age_ms, queue_age_ms] = host.read_replica(|replica| {
+        let [age_ms, state_age_ms, queue_age_ms, attempts_age_ms] = host.read_replica(|replica| {
             let document = replica.state().document(name);
-            ["created_ms", "state", "queue"].map(|field| replica.arrival_times().age_ms(document?, field, now))
+            ["created_ms", "state", "queue", ATTEMPTS]
+                .map(|field| replica.arrival_times().age_ms(document?, field, now))
         });
-        let state_age_ms = state_age_ms.or(queue_age_ms).unwrap_or_default();
+        let provisional_age_ms = attempts_age_ms.filter(|_| task.offline && task.provisional);
+        let state_age_ms = provisional_age_ms.or(state_age_ms).or(queue_age_ms).unwrap_or_default();
         let brief = IndexedTask::of(&task, age_ms.unwrap_or_default(), state_age_ms, now);
         self.update(address.id(), Some(brief), DependencyGraph::edges_of(&task));
         if task.state.is_finished() && host.planted(Mutant::PrerequisiteDeleted) {
@@ -237,6 +271,22 @@ impl QueueIndex {
         // Otherwise the first claim would have to sort in all tasks.
         if let Some(pending) = self.queues.get_mut(&task.queue) {
             pending.move_due(now.mono_ms(), &self.tasks);
+            if let Some(name) = task.attempts.last().filter(|_| task.offline).and_then(|last| last.host.clone()) {
+                pending.note_serving_host(name, now.mono_ms() as i64 - attempts_age_ms.unwrap_or_default() as i64);
+            }
+        }
+    }
+
+    fn index_attempts(&mut self, id: &str, task: Option<&Task>) {
+        self.unsettled.remove(id);
+        self.running_offline.remove(id);
+        let Some(task) = task else { return };
+        let unsettled = task.attempts.iter().filter(|attempt| attempt.is_unsettled());
+        if let Some(has_ended) = unsettled.map(|attempt| attempt.outcome != Outcome::Running).max() {
+            self.unsettled.insert(id.to_owned(), has_ended);
+        }
+        if task.offline && task.attempts.iter().any(|attempt| attempt.outcome == Outcome::Running) {
+            self.running_offline.insert(id.to_owned());
         }
     }
 
@@ -343,6 +393,34 @@ impl QueueIndex {
         Some(id)
     }
 
+    /// Like [`QueueIndex::pick`], for a node without a quorum, which is called `here`. Also returns whether it is the
+    /// turn of that node among the `reached` ones.
+    pub(super) fn pick_offline(
+        &mut self,
+        queue: &str,
+        here: &str,
+        reached: &BTreeSet<String>,
+        shunned: &BTreeSet<String>,
+        now_ms: u64,
+    ) -> Option<(String, bool)> {
+        let pending = self.queues.get_mut(queue)?;
+        pending.move_due(now_ms, &self.tasks);
+        let age_ms = |since_ms: i64| now_ms.saturating_sub_signed(since_ms);
+        let rivals = Rivals::new(here, reached, |name| pending.serving_hosts.get(name).copied().map(age_ms));
+        let is_free = |id: &str| !self.busy.contains(id) && !shunned.contains(id);
+        let mut free = pending.ready_offline.iter().filter(|(_, id)| is_free(id)).peekable();
+        let ((urgency, _), _) = *free.peek()?;
+        let first = free.take_while(|((of, _), _)| of == urgency).take(OFFLINE_CHOICE);
+        let (id, is_own_turn) = rivals.choose(first.map(|(_, id)| (&**id, age_ms(self.tasks[id].since_ms))))?;
+        let id = id.to_owned();
+        self.busy.insert(id.clone());
+        Some((id, is_own_turn))
+    }
+
+    pub(super) fn has_offline_tasks(&self, queue: &str) -> bool {
+        self.queues.get(queue).is_some_and(|indexed| indexed.offline > 0)
+    }
+
     /// Marks the queue as contended after another node won a task. The mark expires, because the other nodes may stop
     /// claiming tasks.
     pub fn mark_contended(&mut self, queue: &str, now_ms: u64) {
@@ -429,6 +507,27 @@ impl QueueIndex {
         self.held.iter().map(String::as_str)
     }
 
+    /// Tasks that have a provisional entry.
+    pub fn unsettled(&self) -> impl Iterator<Item = &str> {
+        self.unsettled.keys().map(String::as_str)
+    }
+
+    pub(super) fn is_unsettled(&self, id: &str) -> bool {
+        self.unsettled.contains_key(id)
+    }
+
+    /// Tasks with a provisional outcome, in the order of their creation.
+    pub fn awaiting_settlement(&self) -> Vec<String> {
+        let mut ids =
+            Vec::from_iter(self.unsettled.iter().filter(|(_, has_ended)| **has_ended).map(|(id, _)| id.clone()));
+        ids.sort_by_cached_key(|id| self.tasks.get(id.as_str()).map(|task| task.sort_key.1));
+        ids
+    }
+
+    pub(super) fn running_offline(&self) -> impl Iterator<Item = &str> {
+        self.running_offline.iter().map(String::as_str)
+    }
+
     /// Pending tasks that somebody asked to cancel.
     pub fn cancel_requested(&self) -> impl Iterator<Item = &str> {
         self.cancel_requested.iter().map(String::as_str)
@@ -456,6 +555,9 @@ impl IndexedTask {
             awaited: PrerequisiteCounts::default(),
             is_needed: false,
             is_expired: task.is_expired(),
+            is_offline: task.offline,
+            is_provisional: task.offline && task.provisional,
+            is_unsettled: task.attempts.iter().any(|attempt| attempt.is_unsettled()),
         }
     }
 
@@ -463,13 +565,16 @@ impl IndexedTask {
     fn count_prerequisite(&mut self, since_ms: Option<i64>, outlook: PrerequisiteState) {
         self.awaited.add(outlook);
         // The time for which a task was blocked does not count as waiting for a worker.
-        if self.state == TaskState::Pending && outlook == PrerequisiteState::Done {
+        if self.state == TaskState::Pending
+            && matches!(outlook, PrerequisiteState::Done | PrerequisiteState::Provisional)
+        {
             self.since_ms = self.since_ms.max(since_ms.unwrap_or(i64::MIN));
         }
     }
 
     fn prerequisite_state(&self) -> PrerequisiteState {
         match self.state {
+            TaskState::Done if self.is_provisional => PrerequisiteState::Provisional,
             TaskState::Done if !self.is_expired => PrerequisiteState::Done,
             state if state.is_finished() || self.awaited.stuck > 0 => PrerequisiteState::Stuck,
             _ => PrerequisiteState::Open,
@@ -477,19 +582,21 @@ impl IndexedTask {
     }
 
     fn is_blocked(&self) -> bool {
-        self.state == TaskState::Pending && self.awaited.undone > 0
+        let enough = if self.is_offline { self.awaited.provisional } else { 0 };
+        self.state == TaskState::Pending && self.awaited.undone > enough
     }
 }
 
 impl IndexedQueue {
     fn enter(&mut self, id: &Arc<str>, brief: &IndexedTask) {
         self.ids.entry(brief.state).or_default().insert(id.clone());
+        self.offline += u64::from(brief.is_offline);
         if brief.is_blocked() {
             self.blocked.insert(id.clone());
             self.stuck += u64::from(brief.awaited.stuck > 0);
         } else if brief.state == TaskState::Pending && !brief.cancel {
             self.later.insert((brief.due_ms, id.clone()));
-        } else if brief.state.is_finished() && (brief.is_expired || !brief.is_needed) {
+        } else if brief.state.is_finished() && (brief.is_expired || !brief.is_needed && !brief.is_unsettled) {
             self.by_age.insert((brief.state, brief.since_ms, id.clone()));
         }
         if !matches!(brief.state, TaskState::Pending | TaskState::Cancelled) {
@@ -507,6 +614,19 @@ impl IndexedQueue {
         self.by_age.remove(&(brief.state, brief.since_ms, id.clone()));
         self.ready.remove(&(brief.sort_key, id.clone()));
         self.later.remove(&(brief.due_ms, id.clone()));
+        if brief.is_offline {
+            self.offline -= 1;
+            self.ready_offline.remove(&(brief.sort_key, id.clone()));
+        }
+    }
+
+    fn note_serving_host(&mut self, name: String, at_ms: i64) {
+        let last_ms = self.serving_hosts.entry(name).or_insert(at_ms);
+        *last_ms = at_ms.max(*last_ms);
+        if self.serving_hosts.len() > SERVING_HOSTS_MAX {
+            let oldest_ms = self.serving_hosts.values().min().copied();
+            self.serving_hosts.retain(|_, ms| Some(*ms) != oldest_ms);
+        }
     }
 
     fn depth(&self) -> Depth {
@@ -534,6 +654,7 @@ impl IndexedQueue {
             let Some((_, id)) = self.later.pop_first() else { return };
             if let Some(brief) = tasks.get(&id) {
                 self.by_age.insert((brief.state, brief.since_ms, id.clone()));
+                self.ready_offline.extend(brief.is_offline.then(|| (brief.sort_key, id.clone())));
                 self.ready.insert((brief.sort_key, id));
             }
         }

@@ -17,7 +17,7 @@ use folkmoot_core::engine::paxos::Decision;
 use serde_json::{Map, Value as Json};
 
 use super::workflow::address;
-use super::{Ended, Task, TaskError, TaskState, Tasks, task};
+use super::{Ended, OFFLINE, QueueChange, Task, TaskError, TaskState, Tasks, task};
 use crate::deciding::{decide, read_decided};
 use crate::host::{Host, read_fields};
 use crate::wall_clock::plausible_ms;
@@ -73,13 +73,15 @@ impl DeletedFailures {
 }
 
 /// The edits of the queue's document.
-pub fn edits(change: RetentionChange) -> Result<Vec<Edit>, TaskError> {
+pub fn edits(change: impl Into<QueueChange>) -> Result<Vec<Edit>, TaskError> {
+    let change = change.into();
     let set = |field: &str, ms: u64| match ALLOWED_MS.contains(&ms) {
         true => Ok(Edit::Set { field: field.to_owned(), value: ms.into() }),
         false => Err(TaskError::Retention(ms)),
     };
     let fields = [("retention_ms", change.retention_ms), ("failed_retention_ms", change.failed_retention_ms)];
-    fields.into_iter().filter_map(|(field, ms)| Some(set(field, ms?))).collect()
+    let offline = change.offline.map(|is_on| Ok(Edit::set(OFFLINE, is_on)));
+    fields.into_iter().filter_map(|(field, ms)| Some(set(field, ms?))).chain(offline).collect()
 }
 
 /// Reads the retention of a queue. A plain write can store an invalid value. That counts as the longest retention.
@@ -99,7 +101,8 @@ pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TaskEr
 
 /// Deletes a failed task that somebody has given up. Fails if it has been retried meanwhile.
 pub async fn discard<H: Host>(tasks: &Tasks<H>, id: &str) -> Result<(), TaskError> {
-    let task = tasks.get(id)?;
+    tasks.settle(id).await?;
+    let task = tasks.decided(id)?;
     if task.state != TaskState::Failed {
         return Err(TaskError::State { state: task.state, verb: "discarded", wanted: "failed" });
     }

@@ -1,11 +1,13 @@
 //! Reads a task from its document, and builds the quorum decisions that change it. Each [`Decision`] applies only if
 //! the task has not changed since it was read.
 
-pub use folkmoot_base::tasks::{DECIDED, ENDED_CLOCK, PUSHED_CLOCK, Task};
+use std::collections::BTreeMap;
+
+pub use folkmoot_base::tasks::{ATTEMPT_ID, DECIDED, ENDED_CLOCK, PUSHED_CLOCK, ROUND, Task};
 use folkmoot_core::engine::paxos::{Decision, Take};
 use serde_json::{Map, Value as Json, json};
 
-use super::{ERROR_MAX, FROM_MS, TaskError, TaskState, check_worker};
+use super::{Attempt, FROM_MS, Outcome, TaskError, TaskState, check_worker};
 
 /// The error of a task that its deletion has cancelled.
 const DELETED: &str = "the task was deleted";
@@ -31,6 +33,32 @@ pub enum Ended {
     Cancelled,
 }
 
+impl Ended {
+    /// The name of this end in the list of attempts.
+    pub fn outcome(&self) -> Outcome {
+        match self {
+            Self::Done { .. } => Outcome::Done,
+            Self::Failed { .. } => Outcome::Failed,
+            Self::GivenBack => Outcome::GivenBack,
+            Self::Cancelled => Outcome::Cancelled,
+        }
+    }
+
+    /// The report in a provisional entry. `None` if the worker has not reported.
+    pub(super) fn of(attempt: &Attempt) -> Option<Self> {
+        match attempt.outcome {
+            Outcome::Running | Outcome::Lost => None,
+            Outcome::GivenBack => Some(Self::GivenBack),
+            Outcome::Cancelled => Some(Self::Cancelled),
+            Outcome::Failed => Some(Self::Failed {
+                error: attempt.error.clone().unwrap_or_default(),
+                retry: !attempt.details.is_final,
+            }),
+            Outcome::Done => Some(Self::Done { result: attempt.result.clone().unwrap_or_default() }),
+        }
+    }
+}
+
 /// Returns a field name and the delay of a pending task in ms. The delay starts when this field is written. A
 /// duration is used instead of a time of day, because the writer's clock may be wrong.
 pub(super) fn delay(task: &Task, fields: &Map<String, Json>) -> Option<(&'static str, u64)> {
@@ -40,9 +68,21 @@ pub(super) fn delay(task: &Task, fields: &Map<String, Json>) -> Option<(&'static
     fields.get("created_ms").map(|_| (FROM_MS, task.not_before_ms.saturating_sub(task.created_ms)))
 }
 
-/// Assigns the task to a worker for the duration of a lease.
-pub fn claim(task: &Task, take: Take, now_ms: u64) -> Result<Decision, TaskError> {
-    check_worker(&take.holder)?;
+/// Assigns the task to a worker for the duration of a lease. The attempt has no id while the gate is closed.
+pub fn claim(task: &Task, take: Take, attempt_id: Option<&str>, now_ms: u64) -> Result<Decision, TaskError> {
+    check_claim(task, &take.holder, now_ms)?;
+    let set = [
+        ("worker", json!(take.holder)),
+        ("attempt", json!(task.attempt.saturating_add(1))),
+        (ATTEMPT_ID, json!(attempt_id)),
+        ("not_before_ms", Json::Null),
+    ];
+    Ok(Decision { take: Some(take), ..transition(task, TaskState::Claimed, set) })
+}
+
+/// Says why no worker can get the task now.
+pub(super) fn check_claim(task: &Task, worker: &str, now_ms: u64) -> Result<(), TaskError> {
+    check_worker(worker)?;
     check(task, task.state == TaskState::Pending, "claimed", "pending")?;
     if task.cancel {
         return Err(TaskError::Cancelled);
@@ -53,12 +93,41 @@ pub fn claim(task: &Task, take: Take, now_ms: u64) -> Result<Decision, TaskError
     if task.not_before_ms > now_ms {
         return Err(TaskError::Early { ms: task.not_before_ms - now_ms });
     }
+    Ok(())
+}
+
+/// Assigns the task to an attempt that has gone on without the voters.
+pub(super) fn assign(task: &Task, attempt: &Attempt) -> Decision {
+    let state = if attempt.details.has_started { TaskState::Running } else { TaskState::Claimed };
     let set = [
-        ("worker", json!(take.holder)),
-        ("attempt", json!(task.attempt.saturating_add(1))),
+        ("worker", json!(attempt.worker)),
+        ("attempt", json!(task.attempt.max(attempt.number))),
+        (ATTEMPT_ID, json!(attempt.id)),
         ("not_before_ms", Json::Null),
+        ("ended_under", Json::Null),
     ];
-    Ok(Decision { take: Some(take), ..transition(task, TaskState::Claimed, set) })
+    let mut decision = transition(task, state, set);
+    if !task.has_leftovers() {
+        decision.tests.push((ATTEMPT_ID.to_owned(), task.attempt_id.as_deref().map(Json::from)));
+        decision.tests.push(("expired".to_owned(), None));
+    }
+    decision
+}
+
+/// Assigns the task to an attempt that has ended without the voters, and ends it, in one decision.
+pub(super) fn conclude(task: &Task, attempt: &Attempt, now_ms: u64) -> Result<Decision, TaskError> {
+    let assignment = assign(task, attempt);
+    let mut held = task.clone();
+    held.state = TaskState::Claimed;
+    held.worker = Some(attempt.worker.clone());
+    held.attempt = task.attempt.max(attempt.number);
+    held.expired = None;
+    let ending = match Ended::of(attempt) {
+        Some(ended) => end(&held, attempt.token, &ended, now_ms)?,
+        None => lose(&held),
+    };
+    let set = BTreeMap::from_iter(assignment.set.into_iter().chain(ending.set));
+    Ok(Decision { set: set.into_iter().collect(), ..assignment })
 }
 
 /// Records that the worker starts the task.
@@ -75,12 +144,11 @@ pub fn end(task: &Task, token: u64, ended: &Ended, now_ms: u64) -> Result<Decisi
             transition(task, TaskState::Done, [("result", result.clone()), ("error", Json::Null)])
         }
         Ended::Cancelled => transition(task, TaskState::Cancelled, []),
-        Ended::Failed { error, .. } if error.len() > ERROR_MAX => return Err(TaskError::TooLong),
         Ended::Failed { error, retry } if *retry && task.attempt < task.max_attempts => {
             requeue(task, [("error", json!(error)), ("not_before_ms", json!(now_ms + task.backoff_ms()))])
         }
         Ended::Failed { error, .. } => transition(task, TaskState::Failed, [("error", json!(error))]),
-        Ended::GivenBack => requeue(task, [("attempt", attempt_value(task.attempt.saturating_sub(1)))]),
+        Ended::GivenBack => requeue(task, [("attempt", count_value(task.attempt.saturating_sub(1)))]),
     };
     decision.set.push(("ended_under".to_owned(), Some(token.into())));
     Ok(Decision { token: Some(token), release: true, ..decision })
@@ -105,15 +173,19 @@ pub fn has_ended(task: &Task, token: u64, ended: &Ended) -> bool {
 /// Takes the task from a worker whose lease ended.
 pub fn take_back(task: &Task, take: Take) -> Result<Decision, TaskError> {
     check(task, task.state.is_held(), "taken back", "claimed or running")?;
+    Ok(Decision { take: Some(take), release: true, ..lose(task) })
+}
+
+/// Ends the attempt of a worker that was lost.
+fn lose(task: &Task) -> Decision {
     let said = || json!(format!("the lease of {} ran out", task.worker.as_deref().unwrap_or("its worker")));
-    let decision = if task.cancel {
+    if task.cancel {
         transition(task, TaskState::Cancelled, [])
     } else if task.attempt < task.max_attempts {
         requeue(task, [("error", said())])
     } else {
         transition(task, TaskState::Failed, [("error", said())])
-    };
-    Ok(Decision { take: Some(take), release: true, ..decision })
+    }
 }
 
 /// Cancels a pending task.
@@ -131,7 +203,10 @@ pub fn retry(task: &Task) -> Result<Decision, TaskError> {
     if task.expired.is_some() {
         return Err(TaskError::Expired);
     }
-    let mut decision = requeue(task, [("attempt", Json::Null), ("ended_under", Json::Null)]);
+    // The round keeps the attempts so far from counting later. Before the gate has opened, a task has no such attempts.
+    let round = if task.offline || task.attempt_id.is_some() { task.round.saturating_add(1) } else { task.round };
+    let set = [("attempt", Json::Null), ("ended_under", Json::Null), (ROUND, count_value(round))];
+    let mut decision = requeue(task, set);
     decision.tests.push(("expired".to_owned(), None));
     Ok(decision)
 }
@@ -157,7 +232,7 @@ pub(super) fn withdraw(task: &Task, now_ms: u64) -> Decision {
         decision.tests.push(("ended_under".to_owned(), task.ended_under.map(Json::from)));
         return decision;
     }
-    let attempt = attempt_value(task.attempt.saturating_sub(task.state.is_held().into()));
+    let attempt = count_value(task.attempt.saturating_sub(task.state.is_held().into()));
     let set = [expired, ("error", json!(DELETED)), ("worker", Json::Null), ("attempt", attempt)];
     transition(task, TaskState::Cancelled, set)
 }
@@ -206,7 +281,8 @@ fn transition<const N: usize>(task: &Task, state: TaskState, set: [(&str, Json);
         None => {
             vec![
                 ("state".to_owned(), non_null(state_value(task.state))),
-                ("attempt".to_owned(), non_null(attempt_value(task.attempt))),
+                ("attempt".to_owned(), non_null(count_value(task.attempt))),
+                (ROUND.to_owned(), non_null(count_value(task.round))),
             ]
         }
     };
@@ -225,7 +301,7 @@ pub fn restored(mut fields: Map<String, Json>, now_ms: u64) -> Map<String, Json>
     if task.state.is_held() {
         fields.remove("state");
         fields.remove("worker");
-        match attempt_value(task.attempt.saturating_sub(1)) {
+        match count_value(task.attempt.saturating_sub(1)) {
             Json::Null => fields.remove("attempt"),
             before => fields.insert("attempt".to_owned(), before),
         };
@@ -248,8 +324,9 @@ fn state_value(state: TaskState) -> Json {
     if state == TaskState::Pending { Json::Null } else { json!(state) }
 }
 
-fn attempt_value(attempt: u32) -> Json {
-    if attempt == 0 { Json::Null } else { json!(attempt) }
+/// A count of 0 has no field either.
+fn count_value(count: u32) -> Json {
+    if count == 0 { Json::Null } else { json!(count) }
 }
 
 fn non_null(value: Json) -> Option<Json> {
@@ -277,7 +354,8 @@ mod tests {
     fn after(task: &Task, decision: &Decision) -> Task {
         let now = [
             ("state", state_value(task.state)),
-            ("attempt", attempt_value(task.attempt)),
+            ("attempt", count_value(task.attempt)),
+            (ROUND, count_value(task.round)),
             ("expired", json!(task.expired)),
         ];
         for (field, value) in &decision.tests {
@@ -305,7 +383,7 @@ mod tests {
     #[test]
     fn a_task_is_claimed_begun_and_done_by_one_worker() {
         let new = task(json!({}));
-        let claimed = after(&new, &claim(&new, take("ash"), 5).unwrap());
+        let claimed = after(&new, &claim(&new, take("ash"), None, 5).unwrap());
         assert_eq!((claimed.state, claimed.attempt, claimed.worker.as_deref()), (TaskState::Claimed, 1, Some("ash")));
         let running = after(&claimed, &start(&claimed, 7).unwrap());
         let ending = end(&running, 7, &Ended::Done { result: json!(42) }, 9).unwrap();
@@ -316,7 +394,7 @@ mod tests {
     }
 
     fn done_again(task: &Task, end: &Decision) -> Result<Decision, TaskError> {
-        claim(&after(task, end), take("oak"), 10)
+        claim(&after(task, end), take("oak"), None, 10)
     }
 
     #[test]
@@ -324,19 +402,19 @@ mod tests {
         let mut task = task(json!({ "max_attempts": 3, "backoff_ms": 100 }));
         let mut now_ms = 0;
         for wait_ms in [100, 200] {
-            let claimed = after(&task, &claim(&task, take("ash"), now_ms).unwrap());
+            let claimed = after(&task, &claim(&task, take("ash"), None, now_ms).unwrap());
             task = after(&claimed, &end(&claimed, 1, &fails(true), now_ms).unwrap());
             assert_eq!((task.state, task.not_before_ms), (TaskState::Pending, now_ms + wait_ms));
-            assert_eq!(claim(&task, take("ash"), now_ms + 1), Err(TaskError::Early { ms: wait_ms - 1 }));
+            assert_eq!(claim(&task, take("ash"), None, now_ms + 1), Err(TaskError::Early { ms: wait_ms - 1 }));
             assert_eq!(task.error.as_deref(), Some("no disk"));
             now_ms += wait_ms;
         }
-        let claimed = after(&task, &claim(&task, take("ash"), now_ms).unwrap());
+        let claimed = after(&task, &claim(&task, take("ash"), None, now_ms).unwrap());
         let dead = after(&claimed, &end(&claimed, 1, &fails(true), now_ms).unwrap());
         assert_eq!(dead.state, TaskState::Failed);
         let anew = after(&dead, &retry(&dead).unwrap());
         assert_eq!((anew.state, anew.attempt), (TaskState::Pending, 0));
-        let claimed = after(&anew, &claim(&anew, take("ash"), now_ms).unwrap());
+        let claimed = after(&anew, &claim(&anew, take("ash"), None, now_ms).unwrap());
         assert_eq!(after(&claimed, &end(&claimed, 1, &fails(false), 0).unwrap()).state, TaskState::Failed, "no retry");
     }
 
@@ -364,7 +442,7 @@ mod tests {
     #[test]
     fn a_cancel_request_blocks_claims_and_the_worker_cancels_a_running_task() {
         let asked = task(json!({ "cancel": true }));
-        assert_eq!(claim(&asked, take("ash"), 0), Err(TaskError::Cancelled));
+        assert_eq!(claim(&asked, take("ash"), None, 0), Err(TaskError::Cancelled));
         assert_eq!(after(&asked, &cancel(&asked).unwrap()).state, TaskState::Cancelled);
         let running = task(json!({ "state": "running", "attempt": 1 }));
         assert!(matches!(cancel(&running), Err(TaskError::State { .. })));

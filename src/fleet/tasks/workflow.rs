@@ -1,21 +1,26 @@
-//! The workflow of a task: claim, start, end, cancel. A quorum ensures that only one worker at a time holds the task.
+//! Reads, claims, cancels and retries tasks. A quorum ensures that only one worker at a time holds a task.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError, Edit};
+use folkmoot_core::engine::paxos::decision::check_lease;
 use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use folkmoot_core::engine::session::{Dropped, SessionToken};
 use serde_json::{Map, Value as Json};
 
 use super::queue_index::QueueIndex;
 use super::retention::creation_ms;
+use super::settlement::foresee;
 use super::task::{ENDED_CLOCK, PUSHED_CLOCK};
-use super::{COLLECTION, EARLIER_RESULTS, Ended, Task, TaskError, TaskSpec, TaskState, fields_of, is_task, task};
+use super::{
+    ATTEMPTS, Attempt, COLLECTION, EARLIER_RESULTS, Ended, Hold, OFFLINE, Task, TaskError, TaskSpec, TaskState,
+    fields_of, is_task, offline, task,
+};
 use crate::deciding::{DecideError, Decided, decide, read_decided};
 use crate::handover;
 use crate::host::{Host, locked, read_fields};
-use crate::leases::{Grant, lease_state, read_lock, renew};
+use crate::leases::{Grant, LockError, lease_state, read_lock};
 use crate::workers::{admit, check_takes_work};
 use crate::write::{WriteError, check_fence};
 
@@ -27,6 +32,7 @@ const TRIES_MAX: usize = 4;
 pub struct Tasks<H> {
     /// The real or simulated node that runs the operations.
     pub host: H,
+    pub(super) allows_provisional: bool,
 }
 
 /// A task that a worker has claimed, with its lease and its fencing token. Send the token with each write to an
@@ -43,31 +49,49 @@ pub struct Claim<T> {
     pub grant: Grant<T>,
 }
 
-/// The result of renewing the lease of a claimed task. It also tells the worker whether somebody wants the task
-/// cancelled.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Renewed<T> {
-    /// The fencing token, and the time for which it is valid.
-    pub grant: Grant<T>,
-    /// True if somebody asked to cancel the task. The worker must stop, and report the task as cancelled.
-    pub cancel: bool,
+impl<T> Claim<T> {
+    /// Names this attempt in further requests.
+    pub fn hold(&self) -> Hold {
+        Hold { token: self.grant.token, attempt_id: self.task.attempt_id.clone() }
+    }
 }
 
 impl<H: Host> Tasks<H> {
     /// Makes a handle whose operations run on `host`.
     pub fn on(host: H) -> Self {
-        Self { host }
+        Self { host, allows_provisional: false }
     }
 
-    /// The task as this node knows it.
+    /// Lets this node answer without a quorum: it then saves reports, and hands out and renews offline tasks.
+    pub fn allowing_provisional(self, allows_provisional: bool) -> Self {
+        Self { allows_provisional, ..self }
+    }
+
+    /// The task as this node knows it. An offline task shows its provisional outcome.
     pub fn get(&self, id: &str) -> Result<Task, TaskError> {
+        let (fields, stale) = self.fields(id)?;
+        Ok(self.parse_task(id, &fields, stale))
+    }
+
+    /// The task as the voters have decided it, as far as this node knows.
+    pub fn decided(&self, id: &str) -> Result<Task, TaskError> {
+        let (fields, stale) = self.fields(id)?;
+        let mut task = read_decided_part(&self.host, id, &fields, stale);
+        task.blocked_by = self.blockers(&task);
+        Ok(task)
+    }
+
+    fn fields(&self, id: &str) -> Result<(Map<String, Json>, Vec<String>), TaskError> {
         let address = address(id)?;
         let shown = self
             .host
             .if_intact(|| read_fields(&self.host, &address).filter(|_| is_task(id)))
             .map_err(WriteError::from)?;
-        let (fields, stale) = shown.ok_or_else(|| TaskError::NotFound(id.to_owned()))?;
-        Ok(self.parse_task(id, &fields, stale))
+        shown.ok_or_else(|| TaskError::NotFound(id.to_owned()))
+    }
+
+    pub(super) fn check_quorum(&self) -> Result<(), TaskError> {
+        Ok(self.host.read_replica(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?)
     }
 
     /// Like [`Tasks::get`], but if the task has just finished, waits a few seconds for what its worker has written.
@@ -96,6 +120,13 @@ impl<H: Host> Tasks<H> {
         let exists = self.get(id).is_ok();
         let created_ms = if exists { self.host.now().wall_ms } else { creation_ms(&self.host, &address(id)?).await };
         let mut fields = fields_of(spec, created_ms)?;
+        match spec.offline {
+            Some(true) => self.host.read_replica(offline::check_gate)?,
+            None if self.host.read_replica(|replica| offline::is_default_of(replica, &spec.queue)) => {
+                fields.insert(OFFLINE.to_owned(), true.into());
+            }
+            _ => {}
+        }
         // If the task exists, its creator must learn that, also after the prerequisites have been deleted.
         if !spec.after.is_empty() && self.get(id).is_err() {
             let results = self.admit_prerequisites(id, &spec.after).await?;
@@ -133,6 +164,8 @@ impl<H: Host> Tasks<H> {
     pub fn parse_task(&self, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Task {
         let mut task = read(&self.host, id, fields, stale);
         task.blocked_by = self.blockers(&task);
+        // A provisional result is enough for an offline task.
+        task.blocked_by.retain(|blocker| !task.offline || blocker.state != Some(TaskState::Done));
         task.lease = task.state.is_held().then(|| lease_state(&self.host, &format!("{COLLECTION}/{id}"), None));
         task.writes_may_be_missing = task.state.is_finished()
             && (task.ended_clock.dropped() == Some(Dropped::Writes) || !self.has_writes(&task));
@@ -144,6 +177,10 @@ impl<H: Host> Tasks<H> {
     /// [`LeaseKeeper`](crate::leases::LeaseKeeper) warns you before the lease ends.
     pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TaskError> {
         admit(&self.host, worker).await?;
+        if self.allows_provisional && self.works_offline() && self.get(id)?.offline {
+            check_lease(lease).map_err(LockError::from)?;
+            return self.claim_offline(id, worker, lease, false).await;
+        }
         self.refresh_prerequisites(id).await?;
         let claimed = self.claim_admitted(id, worker, lease).await;
         if let Err(TaskError::State { state, .. }) = &claimed
@@ -165,8 +202,22 @@ impl<H: Host> Tasks<H> {
         check_fence(&self.host)?;
         let request = self.host.new_request_id();
         let take = Take { holder: worker.to_owned(), lease, request };
-        let (task, decided) = self.decide(id, |task| task::claim(task, take.clone(), self.host.now().wall_ms)).await?;
+        self.settle_before_claim(id).await?;
+        let attempt_id = self.host.read_replica(offline::check_gate).is_ok().then(|| self.new_attempt_id());
+        let plan = |task: &Task| task::claim(task, take.clone(), attempt_id.as_deref(), self.host.now().wall_ms);
+        let (mut task, decided) = self.decide(id, plan).await?;
         let mut grant = decided.grant.ok_or(TaskError::Decide(QuorumError::Unknown.into()))?;
+        if let Some(attempt_id) = &attempt_id {
+            let Task { attempt: number, round, .. } = Task::of(id, &decided.fields, Vec::new());
+            let attempt = self.next_attempt(&task, attempt_id.clone(), worker, lease);
+            let attempt = Attempt { number, round, token: grant.token, ..attempt };
+            // A node that takes no writes still hands out tasks.
+            _ = self.record_settled(id, attempt.clone());
+            task.attempts.retain(|other| other.id != attempt.id);
+            task.attempts.push(attempt);
+        }
+        // If this node was paused after the decision, the document can name a later attempt.
+        task.attempt_id = attempt_id;
         grant.clock.merge(&task.pushed_clock);
         grant.clock.merge(&task.ended_clock);
         grant.clock.merge(&self.inputs(&task).writes);
@@ -177,7 +228,7 @@ impl<H: Host> Tasks<H> {
         let refusal = match self.host.read_replica(|replica| check_takes_work(replica, worker)) {
             Err(withheld) => withheld.into(),
             // This node has claimed a deleted task, and has only now received the next one with its id.
-            Ok(()) if self.get(id).is_ok_and(|now| now.created_ms != task.created_ms) => {
+            Ok(()) if self.decided(id).is_ok_and(|now| now.created_ms != task.created_ms) => {
                 TaskError::Contended(id.to_owned())
             }
             Ok(()) if !inputs.blockers.is_empty() => TaskError::Blocked(inputs.blockers),
@@ -187,48 +238,17 @@ impl<H: Host> Tasks<H> {
         Err(refusal)
     }
 
-    /// Renews the lease.
-    pub async fn renew(&self, id: &str, token: u64) -> Result<Renewed<H::Time>, TaskError> {
-        let grant = renew(&self.host, address(id)?.as_str(), token).await?;
-        let is_behind = |session: &SessionToken| self.host.read_replica(|it| !it.sessions().satisfies(session));
-        let cancel = match self.get(id) {
-            // The worker has moved to a node that the task has not reached yet. The voters have renewed the lease
-            // anyway.
-            Err(TaskError::NotFound(_)) if self.host.session().is_some_and(is_behind) => false,
-            task => task?.cancel,
-        };
-        Ok(Renewed { grant, cancel })
-    }
-
-    /// Reports that the worker has started the task.
-    pub async fn start(&self, id: &str, token: u64) -> Result<Task, TaskError> {
-        let outcome = self.decide(id, |task| task::start(task, token)).await.map(|(task, _)| task);
-        let outcome = self.or_refused(id, token, outcome).await;
-        match outcome {
-            // The worker repeats its request.
-            Err(TaskError::State { state: TaskState::Running, .. }) => self.get(id),
-            outcome => outcome,
+    /// Settles the reports that this node sees, and fails if an attempt goes on without the voters.
+    async fn settle_before_claim(&self, id: &str) -> Result<(), TaskError> {
+        if !self.with_index(|index| index.is_unsettled(id)) {
+            return Ok(());
         }
-    }
-
-    /// Reports that the worker has ended the task. A second report under the same token changes nothing.
-    pub async fn end(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, TaskError> {
-        let plan = |task: &Task| {
-            task::end(task, token, ended, self.host.now().wall_ms).map(|end| self.with_writes(task, Some(ended), end))
-        };
-        let error = match self.decide(id, plan).await {
-            Ok((task, _)) => return Ok(task),
-            Err(
-                error @ (TaskError::State { .. }
-                | TaskError::TooLong
-                | TaskError::Decide(DecideError::NotHolder { .. })),
-            ) => error,
-            Err(error) => return Err(error),
-        };
+        self.settle(id).await?;
         let task = self.get(id)?;
-        match task::has_ended(&task, token, ended) {
-            true => Ok(task),
-            false => self.or_refused(id, token, Err(error)).await,
+        match task.worker.filter(|_| task.state.is_held()) {
+            _ if !task.provisional => Ok(()),
+            Some(worker) => Err(TaskError::Claimed { id: id.to_owned(), worker, token: 0 }),
+            None => Err(TaskError::Contended(id.to_owned())),
         }
     }
 
@@ -236,12 +256,23 @@ impl<H: Host> Tasks<H> {
     /// task is cancelled when its worker learns of the request, or when that worker is lost.
     pub async fn cancel(&self, id: &str) -> Result<Task, TaskError> {
         let task = self.get(id)?;
+        if task.provisional && task.state.is_finished() && task.state != TaskState::Cancelled {
+            return Err(TaskError::State { state: task.state, verb: "cancelled", wanted: "pending" });
+        }
         if !task.cancel && task.state.may_become(TaskState::Cancelled) {
             self.host.edit(&address(id)?, vec![Task::ask_to_cancel()])?;
             self.host.wait_durable().await?;
         }
-        match self.decide(id, task::cancel).await {
-            Ok((task, _)) => Ok(task),
+        let cancelled = async {
+            self.settle(id).await?;
+            // An attempt that goes on without the voters is asked to stop, like any other.
+            if self.get(id).is_ok_and(|task| task.provisional && task.state.is_held()) {
+                return Ok(());
+            }
+            self.decide(id, task::cancel).await.map(drop)
+        };
+        match cancelled.await {
+            Ok(()) => self.get(id),
             Err(TaskError::State { state, .. }) if state.is_held() => self.get(id),
             Err(TaskError::Claimed { .. } | TaskError::Decide(DecideError::Quorum(_))) => self.get(id),
             Err(TaskError::State { state: TaskState::Cancelled, .. }) => self.get(id),
@@ -251,28 +282,17 @@ impl<H: Host> Tasks<H> {
 
     /// Puts a failed or cancelled task back into the queue, and resets its number of attempts.
     pub async fn retry(&self, id: &str) -> Result<Task, TaskError> {
-        if self.get(id)?.cancel {
+        self.settle(id).await?;
+        if self.decided(id)?.cancel {
             // The request to cancel goes first, or a voter would follow it again. It stays if the retry is refused.
             read_decided(&self.host, &address(id)?).await?;
-            let mut wanted = self.get(id)?;
+            let mut wanted = self.decided(id)?;
             wanted.cancel = false;
             task::retry(&wanted)?;
             self.host.edit(&address(id)?, vec![Edit::set("cancel", false)])?;
             self.host.wait_durable().await?;
         }
         Ok(self.decide(id, task::retry).await?.0)
-    }
-
-    /// If the worker no longer holds the task, replaces a `TaskError::State` with `NotHolder`.
-    async fn or_refused(&self, id: &str, token: u64, outcome: Result<Task, TaskError>) -> Result<Task, TaskError> {
-        let Err(TaskError::State { .. }) = &outcome else { return outcome };
-        let address = address(id)?;
-        match read_lock(&self.host, address.as_str()).await {
-            Ok(lock) if lock.token != token || lock.held.is_none() => {
-                Err(DecideError::NotHolder { address, token, now: lock.token }.into())
-            }
-            _ => outcome,
-        }
     }
 
     /// Plans a decision from this node's copy of the task, and sends it to a quorum. Retries if the copy was outdated.
@@ -284,7 +304,7 @@ impl<H: Host> Tasks<H> {
         let address = address(id)?;
         let mut is_fresh = false;
         for _ in 0..TRIES_MAX {
-            let decision = match plan(&self.get(id)?) {
+            let decision = match plan(&self.decided(id)?) {
                 // This node may not know the current state yet.
                 Err(TaskError::State { .. }) if !is_fresh => {
                     read_decided(&self.host, &address).await?;
@@ -312,11 +332,23 @@ impl<H: Host> Tasks<H> {
     pub async fn take_back(&self, id: &str) -> Result<Task, TaskError> {
         let holder = self.host.read_replica(|replica| replica.id().node.to_string());
         let take = Take { holder, lease: Duration::from_secs(1), request: self.host.new_request_id() };
-        Ok(self.decide(id, |task| Ok(self.with_writes(task, None, task::take_back(task, take.clone())?))).await?.0)
+        self.settle(id).await?;
+        let plan = |task: &Task| Ok(self.with_writes(task, None, task::take_back(task, take.clone())?));
+        let before = self.decided(id)?;
+        let (task, decided) = self.decide(id, plan).await?;
+        let attempt_id = decided.fields.get(task::ATTEMPT_ID).and_then(Json::as_str).unwrap_or_default();
+        // A node that still hears the worker has the last word.
+        if let Some(attempt) = task.attempt_with(attempt_id).or(before.attempt_with(attempt_id))
+            && !attempt.provisional
+        {
+            self.record_settled(id, self.lost(attempt))?;
+        }
+        Ok(task)
     }
 
     /// Follows the request to cancel a pending task, unless a retry has taken it back.
     pub async fn cancel_if_requested(&self, id: &str) -> Result<Task, TaskError> {
+        self.settle(id).await?;
         let plan = |task: &Task| if task.cancel { task::cancel(task) } else { Err(TaskError::Contended(id.into())) };
         Ok(self.decide(id, plan).await?.0)
     }
@@ -326,20 +358,35 @@ fn text_of(writes: &SessionToken) -> Option<Json> {
     (!writes.is_empty()).then(|| writes.to_string().into())
 }
 
-/// Reads a task. Its `not_before_ms` is converted to this node's clock.
+/// Reads a task as it is shown. Its `not_before_ms` is converted to this node's clock.
 pub(super) fn read<H: Host>(host: &H, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Task {
+    let mut task = read_decided_part(host, id, fields, stale);
+    if let Some(delay_ms) = foresee(&mut task) {
+        task.not_before_ms = host.now().wall_ms;
+        start_delay(host, &mut task, ATTEMPTS, delay_ms);
+    }
+    task
+}
+
+/// Like [`read`], but provisional attempts change nothing.
+pub(super) fn read_decided_part<H: Host>(host: &H, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Task {
     let mut task = Task::of(id, fields, stale);
     if task.state == TaskState::Pending
         && let Some((field, delay_ms)) = task::delay(&task, fields)
     {
-        let name = format!("{COLLECTION}/{id}");
-        let now = host.now();
-        let age_ms =
-            host.read_replica(|replica| replica.arrival_times().age_ms(replica.state().document(&name)?, field, now));
-        let left_ms = delay_ms.saturating_sub(age_ms.unwrap_or_default());
-        task.not_before_ms = if left_ms > 0 { now.wall_ms + left_ms } else { task.not_before_ms.min(now.wall_ms) };
+        start_delay(host, &mut task, field, delay_ms);
     }
     task
+}
+
+/// Counts a delay from the arrival of the last write to `field`.
+fn start_delay<H: Host>(host: &H, task: &mut Task, field: &str, delay_ms: u64) {
+    let name = format!("{COLLECTION}/{}", task.id);
+    let now = host.now();
+    let age_ms =
+        host.read_replica(|replica| replica.arrival_times().age_ms(replica.state().document(&name)?, field, now));
+    let left_ms = delay_ms.saturating_sub(age_ms.unwrap_or_default());
+    task.not_before_ms = if left_ms > 0 { now.wall_ms + left_ms } else { task.not_before_ms.min(now.wall_ms) };
 }
 
 /// The address of a task's document.

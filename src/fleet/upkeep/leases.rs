@@ -34,14 +34,14 @@ pub(super) async fn handle_expired_leases<H: UpkeepHost>(host: H) {
         if is_idle || !host.read_replica(|replica| replica.membership().has_quorum()) {
             quorum_since = host.monotonic_now();
         }
-        requeue_or_cancel_tasks(&tasks).await;
+        requeue_or_cancel_tasks(&tasks, host.monotonic_now() - quorum_since).await;
         vms.handle_expired_leases(host.monotonic_now() - quorum_since).await;
     }
 }
 
 /// Requeues a task if this voter saw that its worker's lease ended. Also cancels an unclaimed task if somebody
-/// requested its cancellation.
-async fn requeue_or_cancel_tasks<H: Host>(tasks: &Tasks<H>) {
+/// requested its cancellation. This voter has had its quorum for the time `with_quorum`.
+async fn requeue_or_cancel_tasks<H: Host>(tasks: &Tasks<H>, with_quorum: Duration) {
     let host = &tasks.host;
     for id in at_first_voter(tasks, |index, _| index.cancel_requested().take(TIDIED_MAX).map(str::to_owned).collect()) {
         if let Err(error) = tasks.cancel_if_requested(&id).await {
@@ -53,14 +53,16 @@ async fn requeue_or_cancel_tasks<H: Host>(tasks: &Tasks<H>) {
     let reused: Vec<_> = tasks.with_index(|index| index.with_leftovers().take(limit).map(str::to_owned).collect());
     // After a failure, the next round tries again.
     join_all(reused.iter().map(|id| retention::clear_leftovers(tasks, id))).await;
-    let mut lapsed: Vec<_> = expired_leases(host, COLLECTION).into_iter().map(|(id, _)| id).collect();
+    // No renewal could come while the quorum was missing, and a provisional report may still be on its way.
+    let expired = expired_leases(host, COLLECTION).into_iter().filter(|(_, lease)| with_quorum >= *lease);
+    let mut lapsed: Vec<_> = expired.map(|(id, _)| id).collect();
     // A worker that released the lock no longer has the task, even if the document still names the worker.
     lapsed.extend(at_first_voter(tasks, |index, replica| {
         let has_worker = |id: &&str| replica.consensus().is_lock_held(&format!("{COLLECTION}/{id}"));
         index.held().filter(|id| !has_worker(id)).map(str::to_owned).collect()
     }));
     // Somebody may hold a lock with this name without having claimed the task.
-    lapsed.retain(|id| tasks.get(id).is_ok_and(|task| task.state.is_held()));
+    lapsed.retain(|id| tasks.decided(id).is_ok_and(|task| task.state.is_held()));
     for id in lapsed.into_iter().take(TIDIED_MAX) {
         match tasks.take_back(&id).await {
             Ok(task) => tracing::warn!(task = id, state = %task.state, "the lease of the task's worker ran out"),

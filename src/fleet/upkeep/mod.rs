@@ -10,6 +10,7 @@
 //! | `messages`, `idempotency`, `finished_tasks`, `records` | delete these after their retention |
 //! | `lock_fences` | deletes the fences that the writes under locks have left |
 //! | `leases`, `capacity` | take back the work and the rights of lost holders |
+//! | `attempts` | times the leases of tasks that run without a quorum, and settles their outcomes |
 //! | `workers` | reports this host, records silences, and removes automatic workers that stay silent |
 //! | `departed` | removes what former members have left behind |
 //! | `folding` | folds the counter shares of forgotten members and of ended starts into one |
@@ -19,6 +20,7 @@
 
 mod ages;
 mod announcing;
+mod attempts;
 mod capacity;
 mod cleanup;
 mod departed;
@@ -179,6 +181,9 @@ pub fn tasks<H: UpkeepHost>(host: &H, parts: UpkeepOptions<H>) -> Vec<(&'static 
         ("records", records::delete_old(host()).boxed()),
         ("cache", sweep_cache(parts.cache).boxed()),
         ("leases", leases::handle_expired_leases(host()).boxed()),
+        ("lack of quorum", attempts::time_lack_of_quorum(host()).boxed()),
+        ("offline leases", attempts::time_leases(host()).boxed()),
+        ("settlement", attempts::settle_outcomes(host()).boxed()),
         ("lock fences", lock_fences::delete_all(host()).boxed()),
         ("capacity", capacity::maintain(host()).boxed()),
         ("presence", workers::record_silences(host()).boxed()),

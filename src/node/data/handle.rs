@@ -12,6 +12,7 @@ use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::Now;
 use folkmoot_core::engine::session::SessionToken;
 use folkmoot_fleet::capacity::EscrowAccounts;
+use folkmoot_fleet::tasks::offline::OfflineState;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
 use folkmoot_fleet::upkeep::UpkeepState;
 use folkmoot_handles::background::InFlight;
@@ -82,8 +83,9 @@ pub(crate) struct DataState {
     pub(super) searches: SharedSearchState,
     pub(super) rules: SharedRules,
     pub(super) copy_budget: CopyBudget,
-    /// Workflows get these two from their [`Host`](folkmoot_fleet::Host).
+    /// Workflows get these three from their [`Host`](folkmoot_fleet::Host).
     pub(super) queue_index: Mutex<QueueIndex>,
+    pub(super) offline: Mutex<OfflineState>,
     pub(super) accounts: EscrowAccounts<Instant>,
     pub(super) hooks: UpperLayerHooks,
 }
@@ -121,6 +123,7 @@ impl DataState {
             rules: SharedRules::default(),
             copy_budget: CopyBudget::default(),
             queue_index: Mutex::default(),
+            offline: Mutex::default(),
             accounts: EscrowAccounts::default(),
             hooks,
         })

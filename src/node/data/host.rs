@@ -15,6 +15,7 @@ use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::EscrowAccounts;
 use folkmoot_fleet::host::FellBehind;
 use folkmoot_fleet::leases::LeaseLogRecord;
+use folkmoot_fleet::tasks::offline::OfflineState;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
 use folkmoot_fleet::upkeep::{StateFile, UpkeepHost, UpkeepState};
 use futures::FutureExt;
@@ -108,6 +109,10 @@ impl Host for DataNode {
 
     fn queue_index(&self) -> &Mutex<QueueIndex> {
         &self.state.queue_index
+    }
+
+    fn offline_state(&self) -> &Mutex<OfflineState> {
+        &self.state.offline
     }
 
     fn escrow_accounts(&self) -> &EscrowAccounts<Instant> {

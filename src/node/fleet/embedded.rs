@@ -7,13 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::base::error::{Error, ErrorKind};
-use folkmoot_contract::base::lock::FencingToken;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_core::document::Address;
 use folkmoot_core::query::Filter;
 use folkmoot_fleet::Host;
-use folkmoot_fleet::leases::{HostRenewer, NotRenewed, Renewer};
-use folkmoot_fleet::tasks::{self, Ended, TaskSpec, TaskState, check_worker};
+use folkmoot_fleet::leases::{HostRenewer, LockError, NotRenewed, Renewer};
+use folkmoot_fleet::tasks::{self, Ended, Hold, TaskError, TaskSpec, TaskState, check_worker};
 use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_handles::backend::{
     self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Reply, SearchPage, Stored, Write, lock_marks,
@@ -229,7 +228,8 @@ impl Backend for Embedded {
             self.0.check_intact()?;
             host.iter().chain([worker]).try_for_each(|name| check_worker(name))?;
             note_contact(&self.0, worker, host.as_deref());
-            let claim = RawQueue::of(&self.0, queue).claim_unless(worker, *lease, wait, caller.left()).await?;
+            let queue = RawQueue::of(&self.0, queue).allowing_provisional(true);
+            let claim = queue.claim_unless(worker, *lease, wait, caller.left()).await?;
             Ok(match (claim, Workers::of(&self.0).withheld(worker)) {
                 (Some(claim), _) => NextTask::Claimed(Box::new(claimed(&self.0, claim))),
                 (None, Some(reason)) => NextTask::Drained(reason.to_string()),
@@ -254,11 +254,11 @@ fn written(receipt: Receipt) -> Written {
 }
 
 pub(super) fn claimed(node: &DataNode, claim: tasks::Claim<Instant>) -> ClaimedTask {
-    let grant = granted(node, claim.grant, Some(claim.task.id.clone()));
+    let grant = granted(node, claim.grant.clone(), Some((claim.task.id.clone(), claim.hold())));
     ClaimedTask { task: claim.task, results: claim.results, grant }
 }
 
-fn granted(node: &DataNode, grant: Grant, task: Option<String>) -> backend::Grant {
+fn granted(node: &DataNode, grant: Grant, task: Option<(String, Hold)>) -> backend::Grant {
     backend::Grant {
         token: grant.fencing_token(),
         expires: boot_time() + grant.expires.saturating_duration_since(Instant::now()),
@@ -272,17 +272,17 @@ fn granted(node: &DataNode, grant: Grant, task: Option<String>) -> backend::Gran
 struct EmbeddedLease {
     node: DataNode,
     grant: Grant,
-    /// The id of the task. `None` for a lock.
-    task: Option<String>,
+    /// The id of the task, and its attempt. `None` for a lock.
+    task: Option<(String, Hold)>,
 }
 
 impl EmbeddedLease {
-    fn task_id(&self) -> &str {
-        self.task.as_deref().unwrap_or_default()
+    fn attempt(&self) -> (String, Hold) {
+        self.task.clone().unwrap_or_default()
     }
 
     fn is_cancelled(&self) -> bool {
-        self.task.as_ref().is_some_and(|id| Tasks::of(&self.node).get(id).is_ok_and(|task| task.cancel))
+        self.task.as_ref().is_some_and(|(id, _)| Tasks::of(&self.node).get(id).is_ok_and(|task| task.cancel))
     }
 
     async fn release(&self, node: &DataNode, end: &End) -> Result<(), Error> {
@@ -297,14 +297,24 @@ impl EmbeddedLease {
     }
 }
 
+fn not_renewed(error: TaskError) -> NotRenewed {
+    match error {
+        TaskError::Lock(error @ (LockError::NotHolder { .. } | LockError::Held { .. })) => NotRenewed::Refused(error),
+        TaskError::Lock(error) => NotRenewed::Failed(error),
+        TaskError::Superseded(_) | TaskError::NotFound(_) => NotRenewed::Refused(LockError::Invalid(error.to_string())),
+        error => NotRenewed::Failed(LockError::Invalid(error.to_string())),
+    }
+}
+
 impl Leased for EmbeddedLease {
     fn renew(&self) -> BoxFuture<'_, Result<bool, NotRenewed>> {
         Box::pin(async move {
-            HostRenewer(self.node.clone()).renew(&self.grant.name, self.grant.token).await?;
-            if self.task.is_some() {
-                note_contact(&self.node, &self.grant.holder, None);
-            }
-            Ok(self.is_cancelled())
+            let Some((id, hold)) = &self.task else {
+                return HostRenewer(self.node.clone()).renew(&self.grant.name, self.grant.token).await.map(|_| false);
+            };
+            let renewed = Tasks::of(&self.node).0.renew(id, hold.clone()).await.map_err(not_renewed)?;
+            note_contact(&self.node, &self.grant.holder, None);
+            Ok(renewed.cancel)
         })
     }
 
@@ -334,29 +344,30 @@ impl Leased for EmbeddedLease {
                 writes.merge(&SessionToken::INCOMPLETE);
                 node = node.with_session(writes);
             }
-            let Some(id) = &self.task else { return self.release(&node, &end).await };
+            let Some((id, hold)) = &self.task else { return self.release(&node, &end).await };
             let ended = match end {
                 End::Unused | End::Release | End::ReleaseAndDismissWarning => Ended::GivenBack,
                 End::Done(result) => Ended::Done { result },
                 End::Failed { error, retry } => Ended::Failed { error, retry },
                 End::Cancelled => Ended::Cancelled,
             };
-            tasks::Tasks::on(node).end(id, self.grant.token, &ended).await?;
+            Tasks::of(&node).0.end(id, hold.clone(), &ended).await?;
             Ok(())
         })
     }
 
     fn start(&self) -> Reply<'_, ()> {
         Box::pin(async move {
-            tasks::Tasks::on(self.node.clone()).start(self.task_id(), self.grant.token).await?;
+            let (id, hold) = self.attempt();
+            Tasks::of(&self.node).0.start(&id, hold).await?;
             Ok(())
         })
     }
 
     fn progress(&self, progress: Json) -> Reply<'_, ()> {
         Box::pin(async move {
-            let token = FencingToken::new(self.grant.token);
-            Tasks::of(&self.node).progress(self.task_id(), Some(token), progress).await?;
+            let (id, hold) = self.attempt();
+            Tasks::of(&self.node).progress_of(&id, Some(hold), progress, true).await?;
             Ok(())
         })
     }

@@ -13,6 +13,7 @@ use crate::Error;
 use crate::data::watch::{WatchError, WatchRegistration};
 use crate::runtime::watchers::WatchInterest;
 
+const QUORUM_CHECK_EVERY: Duration = Duration::from_secs(1);
 const NO_QUORUM: &str =
     "the node reaches no quorum, which a task needs to finish. `folkmoot members ls --voters` shows the voters";
 
@@ -37,8 +38,13 @@ impl Tasks {
         let watch = WatchRegistration::new(node, &prefix, WatchInterest::Documents)?;
         loop {
             let mut position = node.change_count();
-            let finished: Vec<String> = node.if_intact(|| {
-                self.0.with_index(|index| ids.iter().filter(|id| index.is_finished(id)).cloned().collect())
+            let has_quorum = node.read_replica(|replica| replica.membership().has_quorum());
+            // With a quorum, a provisional outcome is about to be settled, and may still be overruled.
+            let (unsettled, finished): (Vec<String>, Vec<String>) = node.if_intact(|| {
+                self.0.with_index(|index| {
+                    let finished = ids.iter().filter(|id| index.is_finished(id)).cloned();
+                    finished.partition(|id| has_quorum && index.is_provisional(id))
+                })
             })?;
             let changed = async {
                 loop {
@@ -52,7 +58,9 @@ impl Tasks {
             if !finished.is_empty() {
                 return Ok(finished);
             }
-            node.supervisor().while_intact(changed).await?;
+            // The quorum can go again before the settlement, and no document tells of that.
+            let patience = if unsettled.is_empty() { Duration::MAX } else { QUORUM_CHECK_EVERY };
+            _ = node.supervisor().while_intact(tokio::time::timeout(patience, changed)).await?;
         }
     }
 
@@ -65,7 +73,7 @@ impl Tasks {
             let blockers = index.root_blockers(ids.iter().map(String::as_str));
             let reason = |id: &str| match blockers.get(id) {
                 // Without a quorum, the node may not have heard of a retry.
-                _ if !has_quorum => Some(NO_QUORUM.to_owned()),
+                _ if !has_quorum && !index.is_offline(id) => Some(NO_QUORUM.to_owned()),
                 Some(blocker) => may_read(&blocker.id).then(|| advice(blocker)),
                 None => None,
             };

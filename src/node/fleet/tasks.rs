@@ -10,14 +10,13 @@ use folkmoot_contract::base::lock::FencingToken;
 use folkmoot_contract::{QueueDiscarded, QueueRetried};
 use folkmoot_core::document::Address;
 
-use folkmoot_fleet::leases::read_lock;
 pub use folkmoot_fleet::tasks::queue_index::Depth;
 use folkmoot_fleet::tasks::queue_index::{QueueActivity, QueueIndex};
 use folkmoot_fleet::tasks::retention::DeletedFailures;
 use folkmoot_fleet::tasks::workflow::address;
 use folkmoot_fleet::tasks::{
-    DECIDED_AT_ONCE, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_queue,
-    is_task, retention,
+    DECIDED_AT_ONCE, Hold, QueueChange, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState,
+    check_queue, is_task, offline, retention,
 };
 use folkmoot_fleet::{Host, tasks};
 use folkmoot_handles::backend::guard_claim;
@@ -54,6 +53,11 @@ impl RawQueue {
         Self(tasks::Queue::on(node.clone(), name))
     }
 
+    /// Lets this node hand out offline tasks while it has no quorum.
+    pub fn allowing_provisional(self, is_allowed: bool) -> Self {
+        Self(self.0.allowing_provisional(is_allowed))
+    }
+
     /// Adds a new task to this queue, and returns its id.
     pub async fn push(&self, spec: &TaskSpec) -> Result<(String, Receipt), Error> {
         let id = format!("{:032x}", rand::random::<u128>());
@@ -76,9 +80,17 @@ impl RawQueue {
         Ok(self.0.host.if_intact(|| self.0.host.read_replica(|replica| retention::read(replica, &self.0.name)))?)
     }
 
-    /// Changes how long this queue keeps finished tasks. This works without a quorum.
-    pub async fn set_retention(&self, change: RetentionChange) -> Result<Receipt, TaskError> {
+    /// True if the new tasks of this queue go on without a quorum, unless they say otherwise.
+    pub fn is_offline(&self) -> bool {
+        self.0.host.read_replica(|replica| offline::is_default_of(replica, &self.0.name))
+    }
+
+    /// Changes the settings of this queue. This works without a quorum.
+    pub async fn set(&self, change: QueueChange) -> Result<Receipt, TaskError> {
         check_queue(&self.0.name)?;
+        if change.offline == Some(true) {
+            self.0.host.if_intact(|| self.0.host.read_replica(offline::check_gate))??;
+        }
         let edit = DocumentWrite::edit(Address::new(retention::COLLECTION, &self.0.name)?, retention::edits(change)?);
         let write = DocumentWrite { missing: Missing::Create, ..edit };
         Ok(self.0.host.write_as_owner(vec![write], Durability::Local).await?)
@@ -141,10 +153,11 @@ impl RawQueue {
 
 impl Tasks {
     pub(crate) fn of(node: &DataNode) -> Self {
-        Self(tasks::Tasks::on(node.clone()))
+        // A program that embeds a node has no other one to ask.
+        Self(tasks::Tasks::on(node.clone()).allowing_provisional(true))
     }
 
-    /// Creates a task. This works without a quorum, but a worker needs a quorum to claim the task.
+    /// Creates a task. This works without a quorum, but a worker needs one to claim it, unless it is an offline task.
     pub async fn create(&self, id: &str, spec: &TaskSpec) -> Result<Receipt, Error> {
         if !is_task(id) {
             return Err(TaskError::NotATask(id.to_owned()).into());
@@ -225,7 +238,12 @@ impl Tasks {
 
     /// Changes how long a queue keeps finished tasks. This works without a quorum.
     pub async fn set_retention(&self, queue: &str, change: RetentionChange) -> Result<Receipt, Error> {
-        Ok(RawQueue::of(&self.0.host, queue).set_retention(change).await?)
+        self.set_queue(queue, change.into()).await
+    }
+
+    /// Changes the settings of a queue, such as whether its new tasks are offline tasks. This works without a quorum.
+    pub async fn set_queue(&self, queue: &str, change: QueueChange) -> Result<Receipt, Error> {
+        Ok(RawQueue::of(&self.0.host, queue).set(change).await?)
     }
 
     /// Retries up to 256 failed tasks of a queue, in the order of their ids. Pass the `next` of the result as `after`,
@@ -255,14 +273,22 @@ impl Tasks {
     /// Reports the progress of a task, as any JSON value. With the `token` of the claim, this first asks a quorum, and
     /// fails if the worker has lost the task. Without one, it needs no quorum.
     pub async fn progress(&self, id: &str, token: Option<FencingToken>, progress: Json) -> Result<Receipt, Error> {
+        self.progress_of(id, token.map(|token| token.get().into()), progress, true).await
+    }
+
+    /// Like [`Tasks::progress`], for the server.
+    #[doc(hidden)]
+    pub async fn progress_of(
+        &self,
+        id: &str,
+        hold: Option<Hold>,
+        progress: Json,
+        allows_provisional: bool,
+    ) -> Result<Receipt, Error> {
         self.get(id)?;
         let address = address(id)?;
-        if let Some(token) = token.map(FencingToken::get) {
-            // This node's copy cannot tell: a worker usually loses its task because its node is cut off.
-            let lock = read_lock(&self.0.host, address.as_str()).await?;
-            if lock.token != token || lock.held.is_none() {
-                return Err(TaskError::from(DecideError::NotHolder { address, token, now: lock.token }).into());
-            }
+        if let Some(hold) = hold {
+            self.0.clone().allowing_provisional(allows_provisional).check_holds(id, hold).await?;
         }
         let write = DocumentWrite::edit(address, vec![Task::progress(progress)]);
         Ok(self.0.host.write_differences(vec![write], Durability::Local).await?)

@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use folkmoot_contract::{
-    AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, LockToken, QueueClaim, QueueClaimRequest, QueueDiscarded,
+    AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, PROVISIONAL, QueueClaim, QueueClaimRequest, QueueDiscarded,
     QueueRetried, QueueRetry, QueueView, Queues, Role, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack,
-    TaskPage, TaskProgress, TaskPushed, TaskRenewed, TaskResult,
+    TaskHold, TaskPage, TaskProgress, TaskPushed, TaskRenewed, TaskResult,
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::host::{Host, either};
@@ -15,13 +15,13 @@ use folkmoot_fleet::leases::LockError;
 use folkmoot_fleet::tasks::queue_index::QueueActivity;
 use folkmoot_fleet::tasks::workflow::address;
 use folkmoot_fleet::tasks::{
-    Ended, NAME_MAX, QUEUE_DEFAULT, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_worker,
+    Ended, Hold, NAME_MAX, QUEUE_DEFAULT, QueueChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_worker,
 };
 use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_fleet::{tasks, workers};
 use folkmoot_node::data::DataNode;
 use folkmoot_node::fleet::tasks::{RawClaim, RawQueue};
-use folkmoot_node::{DecideError, FencingToken, Grant, Receipt, record_implicit_heartbeat};
+use folkmoot_node::{DecideError, Grant, Receipt, record_implicit_heartbeat};
 use futures::FutureExt;
 use tokio::sync::oneshot;
 
@@ -32,8 +32,10 @@ use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
 
-const WRITES: &[&[Kind]] =
-    &[OF_WRITES, &[Kind::NotFound, Kind::BadTask, Kind::PreconditionFailed, Kind::Frozen, Kind::DoesNotFit]];
+const WRITES: &[&[Kind]] = &[
+    OF_WRITES,
+    &[Kind::NotFound, Kind::BadTask, Kind::WrongState, Kind::PreconditionFailed, Kind::Frozen, Kind::DoesNotFit],
+];
 const DECIDES: &[&[Kind]] = &[
     OF_WRITES,
     OF_QUORUMS,
@@ -44,6 +46,12 @@ const DECIDES: &[&[Kind]] = &[
 const CONTACT_EVERY: Duration = Duration::from_secs(1);
 /// An answer with finished tasks ends when it has this size.
 const FINISHED_BYTES_MAX: usize = 1 << 20;
+
+const ALLOW_PROVISIONAL: (&str, &str) = (
+    PROVISIONAL.0,
+    "With the value `allow`, a node without a quorum saves a report, and hands out and renews offline tasks. Its answer \
+     is then `provisional`. Send it when your other nodes have refused.",
+);
 
 const BLOCKED: &str = "blocked";
 
@@ -81,12 +89,13 @@ pub(crate) fn operations(api: &mut Operations) {
         .hands_over()
         .honours_key()
         .description(
-            "Creates a task. This needs no quorum. During a network partition, the side without a quorum can create \
-             tasks, but nobody can claim them until that side has a quorum again.",
+            "Creates a task. This needs no quorum. But on a side of a partition that has none, only `offline` tasks \
+             can be claimed.",
         )
         .problems_of(WRITES);
     api.on("POST /v1/tasks/{id}/claim", "claimTask", claim)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .headers(&[ALLOW_PROVISIONAL])
         .description(
             "Claims a task for a worker, for a lease. A quorum decides. Start the work after the answer, and stop \
              before the lease ends unless you renew it. Pass the token to every system that the work writes to. \
@@ -96,11 +105,13 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
     api.on("PUT /v1/tasks/{id}/claim", "renewTask", renew)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .headers(&[ALLOW_PROVISIONAL])
         .hands_over_at_once()
         .description("Renews the lease of a claimed task. If `cancel` is true, the worker must stop.")
         .problems_of(DECIDES);
     api.on("DELETE /v1/tasks/{id}/claim", "giveTaskBack", give_back)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .headers(&[ALLOW_PROVISIONAL])
         .hands_over_at_once()
         .description(
             "Gives a task back, as if nobody had claimed it. If the worker stopped because the task has to be \
@@ -109,10 +120,12 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/start", "startTask", start)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .headers(&[ALLOW_PROVISIONAL])
         .description("Reports that the worker has started.")
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/progress", "progressTask", progress)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .headers(&[ALLOW_PROVISIONAL])
         .honours_key()
         .description(
             "Reports the worker's progress, as any JSON value. With `token`, the node first asks a quorum, and \
@@ -122,12 +135,14 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_QUORUMS, &[Kind::NotHolder]]);
     api.on("POST /v1/tasks/{id}/complete", "completeTask", complete)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .headers(&[ALLOW_PROVISIONAL])
         .hands_over_at_once()
         .needs_no_key()
         .description("Reports that the task is done. Repeating the request with the same token is safe.")
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/fail", "failTask", fail)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .headers(&[ALLOW_PROVISIONAL])
         .hands_over_at_once()
         .description(
             "Reports that the attempt failed. If attempts are left, the task is handed out again after a pause. If \
@@ -155,7 +170,8 @@ pub(crate) fn operations(api: &mut Operations) {
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
         .honours_key()
         .description(
-            "Sets how long the queue keeps finished tasks. This also applies to tasks that have already finished.",
+            "Sets how long the queue keeps finished tasks, which also applies to those that have already finished, and \
+             whether its new tasks are offline tasks.",
         )
         .problems_of(WRITES);
     api.on("POST /v1/queues/{queue}/retry", "retryQueue", retry_queue)
@@ -186,7 +202,7 @@ pub(crate) fn operations(api: &mut Operations) {
              The request waits for at most `wait_ms`. If there is no task, or if the worker is drained, `task` is \
              null. The request adds the worker to the list of workers, and counts as its heartbeat.",
         )
-        .headers(&[WAIT])
+        .headers(&[WAIT, ALLOW_PROVISIONAL])
         .problems_of(DECIDES);
 }
 
@@ -283,7 +299,7 @@ async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaim
         let claim = outcome?;
         let readable = check_readable(&req, &claim.task.after);
         if let Err(problem) = readable {
-            _ = workflows(&req).end(req.name(), claim.grant.token, &Ended::GivenBack).await;
+            _ = workflows(&req).end(req.name(), claim.hold(), &Ended::GivenBack).await;
             return Err(problem);
         }
         undo_if_left(&req, &claim).await?;
@@ -302,14 +318,26 @@ pub(super) fn note_contact(req: &ApiRequest, worker: &str, host: Option<&str>) {
 
 /// The steps of a claim as single calls, because the client keeps the lease.
 fn workflows(req: &ApiRequest) -> tasks::Tasks<DataNode> {
-    tasks::Tasks::on(req.node.data().clone())
+    tasks::Tasks::on(req.node.data().clone()).allowing_provisional(allows_provisional(req))
+}
+
+fn allows_provisional(req: &ApiRequest) -> bool {
+    req.headers.get(PROVISIONAL.0).is_some_and(|value| value == PROVISIONAL.1)
+}
+
+/// Refuses a request that names no attempt. The token 0 is not nothing: it names one that began without a quorum.
+fn hold_of(token: Option<u64>, attempt_id: Option<String>) -> HandlerResult<Hold> {
+    if token.is_none() && attempt_id.is_none() {
+        return Err(Problem::new(Kind::BadJson, "missing field `token`: give that of the claim, or its `attempt_id`"));
+    }
+    Ok(Hold { token: token.unwrap_or_default(), attempt_id })
 }
 
 async fn undo_if_left(req: &ApiRequest, claim: &RawClaim) -> HandlerResult<()> {
     let tasks = workflows(req);
     let id = claim.task.id.clone();
-    let token = claim.grant.token;
-    req.undo_if_left(async move { _ = tasks.end(&id, token, &Ended::GivenBack).await }).await
+    let hold = claim.hold();
+    req.undo_if_left(async move { _ = tasks.end(&id, hold, &Ended::GivenBack).await }).await
 }
 
 fn claimed(claim: RawClaim) -> TaskClaim {
@@ -328,9 +356,9 @@ async fn wait_for_task(req: &ApiRequest) -> HandlerResult<()> {
     req.wait_for_document(|| req.node.tasks().get(req.name()).is_ok()).await
 }
 
-async fn renew(req: ApiRequest, LockToken { token }: LockToken) -> HandlerResult<TaskRenewed> {
+async fn renew(req: ApiRequest, TaskHold { token, attempt_id }: TaskHold) -> HandlerResult<TaskRenewed> {
     req.wait_for_others().await?;
-    let renewed = match workflows(&req).renew(req.name(), token).await {
+    let renewed = match workflows(&req).renew(req.name(), hold_of(token, attempt_id)?).await {
         // Unlike the lock's error, this one names the task.
         Err(TaskError::Lock(LockError::NotHolder { token, now })) => {
             Err(DecideError::NotHolder { address: address(req.name())?, token, now }.into())
@@ -339,36 +367,48 @@ async fn renew(req: ApiRequest, LockToken { token }: LockToken) -> HandlerResult
     }?;
     note_contact(&req, &renewed.grant.holder, None);
     let expires_in_ms = left_ms(renewed.grant.expires);
-    Ok(TaskRenewed { token, expires_in_ms, cancel: renewed.cancel })
+    Ok(TaskRenewed {
+        token: renewed.grant.token,
+        expires_in_ms,
+        cancel: renewed.cancel,
+        provisional: renewed.provisional,
+    })
 }
 
-async fn give_back(req: ApiRequest, TaskGivenBack { token, cancelled }: TaskGivenBack) -> HandlerResult<Task> {
-    end(req, token, if cancelled { Ended::Cancelled } else { Ended::GivenBack }).await
+async fn give_back(
+    req: ApiRequest,
+    TaskGivenBack { token, attempt_id, cancelled }: TaskGivenBack,
+) -> HandlerResult<Task> {
+    end(req, hold_of(token, attempt_id)?, if cancelled { Ended::Cancelled } else { Ended::GivenBack }).await
 }
 
-async fn complete(req: ApiRequest, TaskResult { token, result }: TaskResult) -> HandlerResult<Task> {
-    end(req, token, Ended::Done { result }).await
+async fn complete(req: ApiRequest, TaskResult { token, attempt_id, result }: TaskResult) -> HandlerResult<Task> {
+    end(req, hold_of(token, attempt_id)?, Ended::Done { result }).await
 }
 
-async fn fail(req: ApiRequest, TaskFailure { token, error, retry }: TaskFailure) -> HandlerResult<Task> {
-    end(req, token, Ended::Failed { error, retry }).await
+async fn fail(req: ApiRequest, TaskFailure { token, attempt_id, error, retry }: TaskFailure) -> HandlerResult<Task> {
+    end(req, hold_of(token, attempt_id)?, Ended::Failed { error, retry }).await
 }
 
-async fn end(req: ApiRequest, token: u64, ended: Ended) -> HandlerResult<Task> {
+async fn end(req: ApiRequest, hold: Hold, ended: Ended) -> HandlerResult<Task> {
     wait_for_task(&req).await?;
-    Ok(shown(&req, workflows(&req).end(req.name(), token, &ended).await?))
+    Ok(shown(&req, workflows(&req).end(req.name(), hold, &ended).await?))
 }
 
-async fn start(req: ApiRequest, LockToken { token }: LockToken) -> HandlerResult<Task> {
+async fn start(req: ApiRequest, TaskHold { token, attempt_id }: TaskHold) -> HandlerResult<Task> {
     req.wait_for_others().await?;
-    Ok(shown(&req, workflows(&req).start(req.name(), token).await?))
+    Ok(shown(&req, workflows(&req).start(req.name(), hold_of(token, attempt_id)?).await?))
 }
 
-async fn progress(req: ApiRequest, TaskProgress { token, progress }: TaskProgress) -> HandlerResult<Receipt> {
-    if token.is_some() {
+async fn progress(
+    req: ApiRequest,
+    TaskProgress { token, attempt_id, progress }: TaskProgress,
+) -> HandlerResult<Receipt> {
+    let hold = hold_of(token, attempt_id).ok();
+    if hold.is_some() {
         wait_for_task(&req).await?;
     }
-    Ok(req.node.tasks().progress(req.name(), token.map(FencingToken::new), progress).await?)
+    Ok(req.node.tasks().progress_of(req.name(), hold, progress, allows_provisional(&req)).await?)
 }
 
 async fn cancel(req: ApiRequest) -> HandlerResult<Task> {
@@ -384,8 +424,9 @@ async fn retry(req: ApiRequest) -> HandlerResult<Task> {
 fn counted(req: &ApiRequest, activity: QueueActivity) -> HandlerResult<QueueView> {
     let QueueActivity { queue, depth, blocked, stuck, waiting_ms, .. } = activity;
     let count = |state| (state, depth.get(&state).copied().unwrap_or_default());
-    let retention = RawQueue::of(req.node.data(), &queue).retention()?;
-    Ok(QueueView { queue, tasks: TaskState::ALL.map(count).into(), blocked, stuck, waiting_ms, retention })
+    let settings = RawQueue::of(req.node.data(), &queue);
+    let (offline, retention) = (settings.is_offline(), settings.retention()?);
+    Ok(QueueView { queue, tasks: TaskState::ALL.map(count).into(), blocked, stuck, waiting_ms, offline, retention })
 }
 
 async fn queues(req: ApiRequest) -> HandlerResult<Queues> {
@@ -397,8 +438,8 @@ async fn queue(req: ApiRequest) -> HandlerResult<QueueView> {
     counted(&req, RawQueue::of(req.node.data(), req.name()).activity()?)
 }
 
-async fn update_queue(req: ApiRequest, change: RetentionChange) -> HandlerResult<Receipt> {
-    Ok(RawQueue::of(req.node.data(), req.name()).set_retention(change).await?)
+async fn update_queue(req: ApiRequest, change: QueueChange) -> HandlerResult<Receipt> {
+    Ok(RawQueue::of(req.node.data(), req.name()).set(change).await?)
 }
 
 async fn retry_queue(req: ApiRequest, QueueRetry { after }: QueueRetry) -> HandlerResult<QueueRetried> {
@@ -443,7 +484,7 @@ async fn claim_next_unless(
     let lease = Duration::from_millis(lease_ms);
     let wait = req.wait(wait_ms).await?;
     host.iter().chain([&worker]).try_for_each(|name| check_worker(name))?;
-    let queue = RawQueue::of(req.node.data(), req.name());
+    let queue = RawQueue::of(req.node.data(), req.name()).allowing_provisional(allows_provisional(&req));
     let mut claiming = std::pin::pin!(queue.claim_unless(&worker, lease, wait, stop));
     let claim = loop {
         note_contact(&req, &worker, host.as_deref());
@@ -473,11 +514,14 @@ impl From<TaskError> for Problem {
                 Self::new(Kind::Held, said).with("holder", worker).with("token", token)
             }
             TaskError::Withheld(_) => Self::new(Kind::Drained, said),
+            TaskError::Superseded(_) => Self::new(Kind::NotHolder, said),
             TaskError::Contended(_) => Self::new(Kind::Busy, said),
             TaskError::State { state, .. } => unchanged(Kind::WrongState).with("state", state.name()),
-            TaskError::Cancelled | TaskError::Expired | TaskError::Early { .. } | TaskError::Blocked(_) => {
-                unchanged(Kind::WrongState)
-            }
+            TaskError::Cancelled
+            | TaskError::GateClosed
+            | TaskError::Expired
+            | TaskError::Early { .. }
+            | TaskError::Blocked(_) => unchanged(Kind::WrongState),
             TaskError::Address(error) => error.into(),
             TaskError::Decide(DecideError::NotHolder { address, token: 1.., now: 0 }) => {
                 let said = format!("nobody has claimed task `{}`: check the name", address.id());

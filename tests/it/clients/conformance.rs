@@ -125,7 +125,7 @@ impl Leases {
         let task = claim.task().clone();
         let results = claim.results();
         // The script may cut the network before the answer arrives.
-        let report = TaskProgress { token: Some(claim.token().get()), progress: task.attempt.into() };
+        let report = TaskProgress { attempt_id: None, token: Some(claim.token().get()), progress: task.attempt.into() };
         let _ = self.client.tasks().progress(&task.id, &report).await;
         match task.payload.as_str().unwrap() {
             "raise" => return Err(AttemptFailed { error: "raised".into(), retry: true }),
