@@ -89,7 +89,7 @@ class Route:
     ) -> Any:
         """Like `Nodes.insist`. `request_of` learns whether its request allows a provisional answer."""
         nodes, retry, cause = self._nodes, self._nodes.retry(is_patient=is_patient), ""
-        search = _Search(self._offline, self.node, timeout)
+        search, began = _Search(self._offline, self.node, timeout), monotonic()
         node, allows = self._start(nodes.current)
         with nodes.driver.until(seconds=total):
             while total > 0:
@@ -103,7 +103,7 @@ class Route:
                     self._on_answer(answer.body, node, allows, asked, has_searched=bool(search.failures))
                     return answer.body
                 except FolkmootError as error:
-                    if not is_temporary(error) or nodes.closed:
+                    if not (is_temporary(error) or self._may_be_ignorant(node, error, began)) or nodes.closed:
                         raise
                     cause = f": {error}"
                     if on_failure:
@@ -124,6 +124,11 @@ class Route:
         if self.is_provisional and self.node is not None:
             return self.node, True
         return usual, False
+
+    def _may_be_ignorant(self, node: int, error: FolkmootError, began: float) -> bool:
+        """A node on the other side has not heard of a provisional claim. So its own node gets time to return."""
+        is_denial = isinstance(error, Refused) and error.code in ("not-holder", "not-found")
+        return is_denial and self.is_provisional and node != self.node and monotonic() - began < self._nodes.timeout
 
     def _on_answer(self, answer: Any, node: int, allows: bool, asked: float, has_searched: bool) -> None:
         # The answer to a progress report does not say whether it is provisional, and nor does a claim without a task.

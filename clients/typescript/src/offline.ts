@@ -98,6 +98,7 @@ export class Route {
     const all = scope([nodes.closing.signal, signal], totalMs);
     const retry = nodes.retry(all.signal, undefined, isPatient);
     let search = new Search(this.offline, this.node, timeoutMs, all.signal);
+    const beganMs = performance.now();
     let [step, cause] = [this.start(nodes.current), ""];
     try {
       while (!all.signal.aborted) {
@@ -111,7 +112,7 @@ export class Route {
           this.onAnswer(body, step, askedMs, search.failures.size > 0);
           return body;
         } catch (error) {
-          failure = temporary(error);
+          failure = this.mayBeIgnorant(step.node, error, beganMs) ? error : temporary(error);
         }
         if (all.signal.aborted) {
           if (!signal?.aborted) nodes.leave(step.node);
@@ -139,6 +140,13 @@ export class Route {
   private start(usual: number): Step {
     if (this.isProvisional && this.node !== undefined) return { node: this.node, allows: true };
     return { node: usual, allows: false };
+  }
+
+  /** A node on the other side has not heard of a provisional claim. So its own node gets time to return. */
+  private mayBeIgnorant(node: number, error: unknown, beganMs: number): error is Refused {
+    const isDenial = error instanceof Refused && ["not-holder", "not-found"].includes(error.code);
+    const hasTime = performance.now() - beganMs < this.offline.nodes.timeoutMs;
+    return isDenial && this.isProvisional && node !== this.node && hasTime;
   }
 
   private onAnswer(answer: ApiObject, { node, allows }: Step, askedMs: number, hasSearched: boolean): void {
