@@ -28,6 +28,7 @@ async def check(cluster: Cluster, adapters: dict[str, Adapter]) -> None:
     if "python" in adapters:
         await _finishes(await _start(cluster, adapters["python"], "threaded.py"), "copied b.db")
         await _finishes(await _start(cluster, adapters["python"], "past.py"), "'goal': 'rest'")
+        await _finishes(await _start(cluster, adapters["python"], "offline.py"), "printed False")
         await _finishes(await _start(cluster, adapters["python"], "agents.py"), "'text': 'hello'")
         worker = await _start(cluster, adapters["python"], "worker.py")
         try:
