@@ -124,7 +124,7 @@ pub use folkmoot_base::lock::FencingToken;
 pub use folkmoot_base::session::SessionToken;
 #[cfg(feature = "client")]
 pub use folkmoot_client::Client;
-pub use folkmoot_contract::{Consistency, Durability};
+pub use folkmoot_contract::{Consistency, Delivery, DeliveryObstacle, Durability};
 #[cfg(feature = "node")]
 pub use folkmoot_fleet::write::Broken;
 pub use folkmoot_handles::{Collection, CollectionEvent, Handle, Written};

@@ -45,8 +45,8 @@ Exit codes:
   0 success           5 conflict or unmet condition   9   a test found a fault
   1 failure           6 denied, or held by another    10  --wait has run out
   2 wrong usage       7 no quorum                     11  the task has failed
-  3 no node answers   8 damaged data                  141 stdout was closed
-  4 not found
+  3 no node answers   8 damaged data                  12  not delivered
+  4 not found                                         141 stdout was closed
 
 Start here:
   folkmoot demo  # start three nodes and split their network, in 10 s
@@ -88,6 +88,7 @@ enum Command {
     /// Shows the state of each member, and how many of this node's writes the member has. Also shows digests, the
     /// amount of data, firing alerts, and whether the network is split.
     Status(ApiArg),
+    Delivery(super::delivery::DeliveryArgs),
     Alerts(super::alerts::AlertsArgs),
     Top(top::TopArgs),
     Doctor(Box<groups::Doctor>),
@@ -241,6 +242,7 @@ fn start(command: Command, output: Output) -> LocalBoxFuture<'static, Result<(),
         Command::Demo(args) => demo::demo(args, output).boxed_local(),
         Command::Alerts(args) => super::alerts::alerts(args, output).boxed_local(),
         Command::Status(args) => status::status(args, output).boxed_local(),
+        Command::Delivery(args) => super::delivery::delivery(args, output).boxed_local(),
         Command::Top(args) => top::top(args, output).boxed_local(),
         Command::Doctor(args) => groups::doctor(*args, output).boxed_local(),
         Command::Get(args) => read::get(args, output).boxed_local(),

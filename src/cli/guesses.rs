@@ -53,6 +53,7 @@ const PHRASES: &[(&str, &str)] = &[
     ("cluster health, dashboard, ui, metric", "status"),
     ("cluster nodes, cluster members, cluster ls, cluster show", "members ls"),
     ("leader, move-leader, quorum, raft, operator, voter, members voters, members promote", "members ls --voters"),
+    ("sync, flush, delivered", "delivery"),
     ("evict, force-leave, members force-leave, cluster forget", "members rm"),
     ("cordon, drain, maint, members drain, members eligibility, worker cordon", "worker drain"),
     ("uncordon, undrain, worker uncordon, worker undrain", "worker drain --undo"),

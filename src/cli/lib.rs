@@ -22,6 +22,7 @@ mod conflicts;
 mod connections;
 mod daemon;
 mod deletion;
+mod delivery;
 mod doctor;
 mod drain;
 mod encryption;

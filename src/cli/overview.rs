@@ -27,7 +27,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Coordinate hosts", &["lock", "vm", "task", "queue", "worker", "service", "template", "message", "cache"]),
     ("Connect AI agents", &["mcp", "agent"]),
     ("Resolve conflicts", &["conflicts", "partition"]),
-    ("Inspect the cluster", &["status", "top", "alerts", "doctor"]),
+    ("Inspect the cluster", &["status", "delivery", "top", "alerts", "doctor"]),
     ("Try and test", &["demo", "cluster", "sim", "chaos"]),
 ];
 

@@ -16,6 +16,7 @@ use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 
 use super::address::query;
 use super::connection::{Connection, failure, read_body, summary, unless_silent};
+use super::delivery::Acknowledged;
 use super::error::{Error, Problem};
 use super::failover::{Deadline, unless_frozen};
 use super::handles::DirectWrite;
@@ -60,6 +61,7 @@ pub struct Client {
     pub(super) lanes: Arc<Lanes>,
     /// The session of [`Client::handle`], once it is used. The same clients share it as share the lanes.
     pub(super) handles: Arc<OnceLock<Session>>,
+    pub(super) acknowledged: Arc<Acknowledged>,
     idempotency_key: Option<IdempotencyKey>,
     wait_id: Option<String>,
     /// The clock for requests whose options have none.
@@ -226,6 +228,7 @@ impl Client {
             pinned: None,
             lanes: Arc::default(),
             handles: Arc::default(),
+            acknowledged: Arc::default(),
             idempotency_key: None,
             wait_id: None,
             clock: None,
@@ -409,6 +412,9 @@ impl Client {
             let (node, response) = self.open(&request.path, |node| self.start(node, request, clock, number)).await?;
             let header = |name: &str| response.headers().get(name)?.to_str().ok().map(str::to_owned);
             let clock = header("folkmoot-clock");
+            if let Some(clock) = clock.as_deref().filter(|_| !request.is_read()) {
+                self.acknowledged.add(clock);
+            }
             let etag = header("etag");
             let replayed = header("idempotent-replayed").is_some();
             let warning = header(WARNING_HEADER);

@@ -15,6 +15,7 @@ pub mod address;
 mod backlog;
 mod closing;
 mod connection;
+mod delivery;
 mod documents;
 mod error;
 mod error_kinds;

@@ -3,8 +3,8 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use folkmoot_contract::Event;
 use folkmoot_contract::url::{encode, query};
+use folkmoot_contract::{Delivery, Event};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::AddressError;
 use folkmoot_node::SessionToken;
@@ -25,6 +25,13 @@ pub trait Gateway: Debug + Send + Sync {
 
     /// Watches the documents under `prefix`. The first step comes at once, and has the position where the watch begins.
     fn watch(&self, prefix: String, since: Option<String>) -> BoxFuture<'_, Result<Events, Failure>>;
+
+    /// Waits up to `wait_ms` until the work so far is delivered. A gateway with several nodes must ask each of them.
+    fn delivery(&self, clock: SessionToken, wait_ms: u64) -> BoxFuture<'_, Result<Delivery, Failure>> {
+        let path = format!("/v1/delivery?wait_ms={wait_ms}");
+        let request = Request { method: Method::GET, path, body: None, clock, lock_marks: Vec::new() };
+        Box::pin(async move { self.send(request).await?.parse() })
+    }
 }
 
 /// The events of a watch.
@@ -171,6 +178,10 @@ impl Call {
         self.state.lock().clock.merge(&reply.clock);
         reply.warning.iter().for_each(|warning| self.warn(warning.clone()));
         Ok(reply)
+    }
+
+    pub(crate) async fn delivery(&self, wait_ms: u64) -> Result<Delivery, Failure> {
+        self.gateway.delivery(self.clock.clone(), wait_ms).await
     }
 
     pub(crate) async fn watch(&self, prefix: String, since: Option<String>) -> Result<Events, Failure> {

@@ -16,6 +16,7 @@ mod advice;
 mod call;
 mod changes;
 mod coordination;
+mod delivery;
 mod documents;
 mod graph;
 mod knowledge;

@@ -34,6 +34,9 @@ pub enum Error {
     /// The task that the command waited for has failed, or was cancelled.
     #[error("{0}")]
     TaskFailed(String),
+    /// The work of a node has not reached the rest of the cluster.
+    #[error("{0}")]
+    Undelivered(String),
     /// The simulator, or a test on real processes, caught a broken invariant.
     #[error("{0}")]
     Oracle(String),
@@ -173,6 +176,7 @@ impl Error {
             Self::Oracle(_) => 9,
             Self::TimedOut(_) => 10,
             Self::TaskFailed(_) => 11,
+            Self::Undelivered(_) => 12,
             Self::Client(_) | Self::Node(_) | Self::Failed(_) | Self::Stdout(_) => 1,
         }
     }
@@ -218,6 +222,7 @@ impl Error {
             (_, 9) => "test-failed",
             (_, 10) => "timed-out",
             (_, 11) => "task-failed",
+            (_, 12) => "undelivered",
             _ => "failed",
         }
     }

@@ -1,8 +1,10 @@
 //! Sends the requests of the tools to a node.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use folkmoot_client::{Answer, Body, Client, Method, RequestOptions, Watch, WatchError, WatchOptions};
+use folkmoot_client::{Answer, Body, Client, Deadline, Method, RequestOptions, Watch, WatchError, WatchOptions};
+use folkmoot_contract::Delivery;
 use folkmoot_mcp::{Events, Failure, Gateway, Reply, Request, WatchStep};
 use folkmoot_node::SessionToken;
 use folkmoot_terminal::api::ApiArg;
@@ -132,6 +134,14 @@ impl Gateway for OverHttp {
                 self.remember(&seen, &clock);
             }
             Ok(Reply { body, etag, clock, warning: warning.or(of_node) })
+        })
+    }
+
+    fn delivery(&self, clock: SessionToken, wait_ms: u64) -> BoxFuture<'_, Result<Delivery, Failure>> {
+        Box::pin(async move {
+            let deadline = Deadline::after(Duration::from_millis(wait_ms));
+            let clock = &clock;
+            self.with_node(|client| async move { client.delivery_by(deadline, clock).await }).await
         })
     }
 

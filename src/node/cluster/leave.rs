@@ -129,7 +129,7 @@ fn confirming_members(replica: &Replica) -> Vec<NodeId> {
 
 /// The other members whose copy of the data will last. An ephemeral member may end together with this node, and one
 /// without a disk loses everything when it stops.
-fn lasting_members(replica: &Replica) -> Vec<NodeId> {
+pub(super) fn lasting_members(replica: &Replica) -> Vec<NodeId> {
     let lasts = |id: &NodeId| !replica.members().is_ephemeral(id) && replica.membership().counts_as_copy(id);
     others(replica).filter(lasts).collect()
 }
@@ -170,6 +170,6 @@ fn is_voter(replica: &Replica, node: &NodeId) -> bool {
     replica.consensus().voters().is_some_and(|voters| voters.nodes().contains(node))
 }
 
-fn is_alive(replica: &Replica, node: &NodeId) -> bool {
+pub(super) fn is_alive(replica: &Replica, node: &NodeId) -> bool {
     replica.membership().liveness(node) == Liveness::Alive
 }

@@ -1,6 +1,7 @@
 //! The members of the cluster, its key and its access tokens, and the decisions of its voters.
 
 pub mod access;
+mod delivery;
 pub(crate) mod error;
 pub(crate) mod forgotten;
 pub(crate) mod gate;

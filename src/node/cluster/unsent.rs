@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use folkmoot_contract::base::error::{Error, ErrorKind};
@@ -55,6 +56,8 @@ pub(super) struct OldStores {
     busy: tokio::sync::Mutex<()>,
     /// The stores that need a person.
     findings: Mutex<BTreeMap<PathBuf, Finding>>,
+    /// False after the start, until `findings` is complete.
+    is_examined: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -76,7 +79,7 @@ pub(crate) async fn examine_old_stores(members: MembershipHandle) {
             return;
         }
     }
-    let OldStores { busy, findings } = &members.state.old_stores;
+    let OldStores { busy, findings, is_examined } = &members.state.old_stores;
     let examine_all = async {
         for store in stores {
             let _busy = busy.lock().await;
@@ -84,6 +87,7 @@ pub(crate) async fn examine_old_stores(members: MembershipHandle) {
                 findings.lock().insert(store, finding);
             }
         }
+        is_examined.store(true, Ordering::SeqCst);
     };
     node.inner.unless_stopping(examine_all).await;
 }
@@ -124,6 +128,11 @@ impl MembershipHandle {
             ..Condition::new("writes_unsent", &finding.text)
         };
         findings.iter().map(condition).collect()
+    }
+
+    /// True if an old store has unsent writes, or if the node has not looked yet. Reads no store.
+    pub(super) fn may_have_unsent(&self) -> bool {
+        !self.state.old_stores.is_examined.load(Ordering::SeqCst) || !self.unsent_conditions().is_empty()
     }
 
     /// Fails if an old store may have unsent writes, because a host that has left may lose its disk.

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_contract::base::session::SessionToken;
 use folkmoot_contract::{
-    Durability, GateView, Lag, OwnLag, ResendReport, ResendRequest, Rotation, UnsentDiscarded, Voters,
+    Delivery, Durability, GateView, Lag, OwnLag, ResendReport, ResendRequest, Rotation, UnsentDiscarded, Voters,
 };
 use folkmoot_core::clock::NodeId;
 
@@ -87,6 +88,27 @@ impl Cluster {
     #[doc(hidden)]
     pub fn lag_of_writers(&self, writers_max: usize) -> Lag {
         self.members.lag_of_writers(writers_max)
+    }
+
+    /// Tells whether the work of this node has reached the rest of the cluster, and waits up to `wait` for that.
+    ///
+    /// The work is delivered when a majority of the voters has saved all writes that this node has acknowledged so far,
+    /// also before a restart, and has settled its provisional reports. Later writes do not prolong the wait. A node that
+    /// is not cut off always allows its peers 2 s to confirm. **Check `delivered`:** it is false if the time runs out.
+    pub async fn delivery(&self, wait: Duration) -> Result<Delivery, Error> {
+        self.members.delivery(&SessionToken::default(), None, wait).await
+    }
+
+    /// Like [`Cluster::delivery`], and also covers the writes of a client's `session` at other nodes. With the `rest`
+    /// of an earlier answer, it waits only for those writes.
+    #[doc(hidden)]
+    pub async fn delivery_of_session(
+        &self,
+        session: &SessionToken,
+        rest: Option<SessionToken>,
+        wait: Duration,
+    ) -> Result<Delivery, Error> {
+        self.members.delivery(session, rest, wait).await
     }
 
     /// Leaves the cluster permanently. The node informs the members, and a voter hands its vote over. The node stops

@@ -64,6 +64,8 @@ pub(crate) struct Runtime {
     pub durable: AtomicU64,
     /// A recent copy of the stable clock. It covers the ops that every member has on its disk.
     pub stable: RwLock<Clock>,
+    /// The ops on which the last acknowledged write without an op of its own has relied, and this replica's seq then.
+    pub relied_on: Mutex<(u64, Clock)>,
     pub store_error: Mutex<Option<StorageTrouble>>,
     /// Why flushes fail. The log still takes commits then.
     pub(super) flush_error: Mutex<Option<StorageTrouble>>,
@@ -123,6 +125,7 @@ impl Runtime {
             writers: WaitingWriters::default(),
             durable: AtomicU64::new(0),
             stable: RwLock::default(),
+            relied_on: Mutex::default(),
             store_error: Mutex::default(),
             flush_error: Mutex::default(),
             rewrites: StoreRewrites::default(),

@@ -816,7 +816,7 @@ mod tests {
         readCluster readLag readTrends listPeers listReplicas listAlerts listAlertRules openGate leave \
         block unblock shiftClock invite readClusterKey rotateClusterKey readVoters recoverVoters \
         listCheckpoints readCheckpoint verifyCheckpoint exportCheckpoint \
-        mcp openSocket summarizeSockets";
+        mcp openSocket summarizeSockets readDelivery";
 
     #[tokio::test]
     async fn a_node_without_data_refuses_all_operations_but_those_of_its_operator() {

@@ -10,9 +10,9 @@ use super::openapi;
 use super::operation::{Operation, Operations};
 use super::problem::{Kind, Problem};
 use crate::resources::{
-    advisor, agents, audit, batch, ca, cache, capacity, checkpoints, cluster, conflicts, docs, export, health, history,
-    import, instances, keys, knowledge, locks, messages, nearest, partitions, policies, replicas, schemas, services,
-    tasks, tokens, unsent, vms, waits, watch, workers, writes,
+    advisor, agents, audit, batch, ca, cache, capacity, checkpoints, cluster, conflicts, delivery, docs, export,
+    health, history, import, instances, keys, knowledge, locks, messages, nearest, partitions, policies, replicas,
+    schemas, services, tasks, tokens, unsent, vms, waits, watch, workers, writes,
 };
 use crate::{mcp, socket};
 
@@ -58,6 +58,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         locks::operations,
         waits::operations,
         cluster::operations,
+        delivery::operations,
         unsent::operations,
         crate::resources::alerts::operations,
         keys::operations,

@@ -12,6 +12,7 @@ pub(crate) mod checkpoints;
 pub(crate) mod cluster;
 pub(crate) mod conflicts;
 pub(crate) mod definition;
+pub(crate) mod delivery;
 pub(crate) mod docs;
 pub(crate) mod export;
 pub(crate) mod find;

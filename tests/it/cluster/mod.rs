@@ -3,6 +3,7 @@
 pub mod admission;
 pub mod ageing;
 pub mod decided;
+mod delivery;
 pub mod expiry;
 pub mod handover;
 mod hosts;

@@ -59,6 +59,7 @@ pub(crate) async fn wait_clock_durable(
     clock: &Clock,
     durability: Durability,
 ) -> Result<(), WriteError> {
+    note_relied_on(node, clock);
     let here = || node.inner.replica.read().disk().durable().covers_all(clock);
     if durability != Durability::Memory && !here() {
         node.inner.with_replica(Replica::commit_now)?;
@@ -67,6 +68,14 @@ pub(crate) async fn wait_clock_durable(
         clock.clone()
     })
     .await
+}
+
+/// A write that makes no op is delivered only when the ops that it has found are, whoever made them.
+fn note_relied_on(node: &DataNode, clock: &Clock) {
+    let replica = node.inner.replica.read();
+    let (own_seq, relied_on) = &mut *node.inner.relied_on.lock();
+    *own_seq = replica.own_seq();
+    relied_on.join(clock);
 }
 
 /// Waits until the local disk has this replica's ops up to `seq`.

@@ -25,7 +25,7 @@ const READ: &str = "readOwnWorker listVmStandbys \
     readConflict readLedger readLock listLocks listVms readVm listTasks readTask listQueues readQueue listAgents \
     readAgent listMessages listWorkers readWorker assignWork listCapacity readCapacity listKnowledge \
     similarKnowledge findNearest reviewMemory openSocket mcp \
-    awaitTasks readHorizon listChanges summarizeVms listInbox exportDocuments";
+    awaitTasks readHorizon listChanges summarizeVms listInbox exportDocuments readDelivery";
 const WRITE: &str = "addService removeService registerInstance removeInstance heartbeatInstance \
     postMessage acknowledgeMessages \
     invalidateCache invalidateTool storeCacheEntry lookUpCacheEntry renewCacheLease \
@@ -48,7 +48,7 @@ const ANY_SCOPE: &str = "readOwnWorker \
     importDocuments diffDocuments restoreDocuments listConflicts readConflict resolveConflict readLedger listLocks \
     awaitTasks readHorizon withdrawWait reviewMemory listChanges postMessage listMessages listInbox acknowledgeMessages \
     listInstances listInstanceEvents listServiceTargets registerInstance removeInstance heartbeatInstance shareWrites \
-    exportDocuments";
+    exportDocuments readDelivery";
 
 /// The lowest role that may call an operation. `None` if it is public.
 fn lowest_role(operation: &Operation) -> Option<Role> {
