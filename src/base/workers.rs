@@ -170,12 +170,21 @@ pub struct Worker {
     /// True if the worker was drained when it left.
     #[serde(skip)]
     pub left_drained: bool,
-    /// The tasks that the worker has claimed, or reports as running.
+    /// The tasks that the worker has claimed, or reports as running. Here and in the following figures, a host also has
+    /// the work of its automatic workers.
     pub running_tasks: BTreeSet<String>,
-    /// The number of tasks that the worker has begun.
+    /// The number of attempts that the worker has begun, and not given back. An attempt counts until its task is
+    /// deleted, by default one day after the task is done and seven days after it has failed. A task that the worker
+    /// lists in a heartbeat counts for good.
     pub tasks_started: i64,
-    /// The number of tasks that it has ended.
+    /// The number of those that it has ended: with a result, with an error, or after a cancellation.
     pub tasks_finished: i64,
+    /// The number of finished attempts that ended with an error.
+    #[serde(default)]
+    pub tasks_failed: i64,
+    /// The number of attempts that the worker lost before it reported their end, usually because its lease ran out.
+    #[serde(default)]
+    pub tasks_lost: i64,
     /// The node on the worker's host. Null if the worker is a program that registered itself.
     pub node: Option<String>,
     /// The measurements of the worker's host, such as `cpu_percent` and `memory_used_bytes`.

@@ -162,6 +162,8 @@ pub fn worker_of(id: &str, fields: &Map<String, Json>, alive: bool) -> Worker {
         running_tasks: running.filter_map(Json::as_str).map(str::to_owned).collect(),
         tasks_started: integer("tasks_started"),
         tasks_finished: integer("tasks_finished"),
+        tasks_failed: 0,
+        tasks_lost: 0,
         node: fields.get("node").and_then(Json::as_str).map(str::to_owned),
         figures: HOST_METRICS.into_iter().filter_map(figure).collect(),
         metrics: BTreeMap::new(),

@@ -32,8 +32,9 @@ const REREADS_MAX: usize = 4;
 pub struct Filter {
     text: String,
     condition: Condition,
-    /// The fields to decode first. See [`REREADS_MAX`].
-    read_first: Option<BTreeSet<String>>,
+    fields: BTreeSet<String>,
+    /// True if the fields are decoded first. See [`REREADS_MAX`].
+    reads_first: bool,
     mentions: Vec<FieldMention>,
 }
 
@@ -66,11 +67,11 @@ impl Filter {
         };
         names.replace(&mut tree)?;
         let fields: BTreeSet<String> = names.paths.iter().filter_map(FieldPath::field).map(str::to_owned).collect();
-        let read_first = (names.reads > fields.len() + REREADS_MAX).then_some(fields);
         Ok(Self {
             text: text.to_owned(),
             condition: compile(text, &tree, &names.paths),
-            read_first,
+            reads_first: names.reads > fields.len() + REREADS_MAX,
+            fields,
             mentions: names.mentions,
         })
     }
@@ -93,14 +94,21 @@ impl Filter {
 
     /// Like [`Filter::test`]. All parts of the filter share the budget in `spent`, and add their cost to it.
     pub fn test_within(&self, document: &dyn FieldSource, spent: &StepBudget) -> Result<bool, UndecidedReason> {
-        let Some(names) = &self.read_first else { return self.condition.test(document, spent) };
-        let fields = names.iter().filter_map(|name| Some((name.clone(), document.field(name)?.into_owned())));
+        if !self.reads_first {
+            return self.condition.test(document, spent);
+        }
+        let fields = self.fields.iter().filter_map(|name| Some((name.clone(), document.field(name)?.into_owned())));
         self.condition.test(&(document.id(), &fields.collect::<Map<_, _>>()), spent)
     }
 
     /// True if the filter needs no CEL interpreter. Such a filter is about as fast as a read of the document.
     pub fn is_native(&self) -> bool {
         self.condition.is_native()
+    }
+
+    /// The names of all fields that the filter reads, also of those that it writes with `doc`.
+    pub fn fields(&self) -> impl Iterator<Item = &str> {
+        self.fields.iter().map(String::as_str)
     }
 
     /// The bare field names in the filter.

@@ -119,7 +119,12 @@ impl FieldMention {
         let quoted = Json::from(self.field.as_str());
         let advice = hints::for_name(text.get(..self.offset).unwrap_or_default(), field)
             .map_or_else(|| format!("correct the name, or write doc[{quoted}] to use it anyway"), str::to_owned);
-        QueryError::at(text, self.offset, format!("no document has the field `{field}`: {advice}"))
+        self.error(text, format!("no document has the field `{field}`: {advice}"))
+    }
+
+    /// An error that points at this place in the query `text`.
+    pub fn error(&self, text: &str, cause: String) -> QueryError {
+        QueryError::at(text, self.offset, cause)
     }
 }
 
