@@ -17,7 +17,7 @@ groups:
             rolled_back|writes_waiting|writes_unsent|store_repaired|history_failed|history_damaged|history_short|\
             checkpoint_stale|checkpoint_failed|skewed|clock_behind|conflict_backlog|conflict_critical|conflict_recurring|\
             resolver_failed|vm_unconfirmed|vm_split|vm_stray|vm_crashing|\
-            vm_down|service_unavailable|job_failed|job_missed|queue_stuck|task_failed|\
+            vm_down|service_unavailable|job_failed|job_missed|queue_stuck|task_failed|task_result_lost|\
             embeddings_failed|token_expiring|limit_near\
             )$` $labels.kind }}{{ $labels.kind }}{{ else }}add-your-own-rules{{ end }}"
 

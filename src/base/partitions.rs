@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
+use crate::attempts::Attempt;
+
 /// The report of one partition.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Partition {
@@ -29,6 +31,16 @@ pub struct Partition {
     pub apart_within: Vec<[String; 2]>,
     /// The nodes that had not come back when the observations were written.
     pub away: Vec<String>,
+    /// The work that an operator should check, by kind. A kind without findings is left out.
+    #[serde(default)]
+    pub findings: BTreeMap<FindingKind, Findings>,
+    /// The values that the type `lww` has overruled, which is no conflict. They come from the first documents that have
+    /// any, and are listed until somebody writes the field again.
+    #[serde(default)]
+    pub overruled_values: Vec<OverruledField>,
+    /// The documents that had such values at the end of the partition.
+    #[serde(default)]
+    pub overruled_documents: Counted,
     /// Documents that both sides changed.
     pub diverged: Counted,
     /// The changed tasks and jobs. Other changed documents also count if a quorum decides some of their fields.
@@ -47,6 +59,83 @@ pub struct Partition {
     /// The conflicts between the sides, up to a limit.
     #[serde(skip)]
     pub examples: Vec<ConflictRef>,
+}
+
+/// What a partition did to a task, a VM or a lock. The most urgent kind comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum FindingKind {
+    /// A task was started again by somebody who could not know how its other attempt would end.
+    RanTwice,
+    /// A VM or a lock lost its lease. A task counts only if it has neither reported nor run again.
+    LostLease,
+    /// An attempt succeeded, but its result is not that of the task.
+    Overruled,
+    /// An attempt used a provisional result of a prerequisite, and that result was overruled.
+    InputLost,
+    /// An attempt succeeded, but its task was deleted before the report arrived.
+    LostToDeletion,
+}
+
+impl FindingKind {
+    /// The names of all kinds, as in JSON.
+    pub const NAMES: [&str; 5] = ["ran_twice", "lost_lease", "overruled", "input_lost", "lost_to_deletion"];
+
+    /// The name, as in JSON.
+    pub fn name(self) -> &'static str {
+        Self::NAMES[self as usize]
+    }
+}
+
+impl std::str::FromStr for FindingKind {
+    type Err = serde_json::Error;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        serde_json::from_value(name.into())
+    }
+}
+
+/// The findings of one kind in the report of a partition.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Findings {
+    /// The number of all tasks, VMs and locks with such a finding.
+    pub count: u64,
+    /// The first ones. `GET /v1/partitions/{id}/findings` lists them all.
+    pub items: Vec<Finding>,
+}
+
+/// A task, a VM or a lock that an operator should check after a partition.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[schemars(rename = "PartitionFinding")]
+pub struct Finding {
+    /// `tasks/ID`, `vms/ID`, or the name of a lock. It may have been deleted since.
+    pub name: String,
+    /// The attempts of a task that the finding is about. Only a success that was lost to a deletion has its `result`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attempts: Vec<Attempt>,
+    /// The leases of a VM or a lock that ran out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leases: Vec<LostLease>,
+}
+
+/// A lease that ran out.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct LostLease {
+    /// The client or worker that had it.
+    pub holder: String,
+    /// Its fencing token.
+    pub token: u64,
+}
+
+/// A field to which the sides of a partition wrote different values, and whose type chose the newest.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct OverruledField {
+    /// The document, as `collection/id`.
+    pub document: String,
+    /// `field` or `field.key`.
+    pub field: String,
+    /// Who wrote what. The first write has won.
+    pub writes: Vec<ConflictWrite>,
 }
 
 /// The number of documents, and a sorted list of their names. The list may be incomplete.

@@ -1,7 +1,10 @@
 //! `partition`: reports on network partitions that are over, and resolves their conflicts.
 
 use clap::Subcommand;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use folkmoot_client::Client;
+use folkmoot_contract::base::attempts::Attempt;
+use folkmoot_contract::base::partitions::{ConflictWrite, Finding, FindingKind};
 use folkmoot_contract::{ClashOutcome, PartitionResolution, PartitionSummary, ResolvedClash};
 use folkmoot_fleet::partitions::{Partition, PartitionConflict};
 use folkmoot_terminal::exit::Error;
@@ -14,6 +17,9 @@ use crate::shared_args::RemoteArgs;
 
 const NO_REPORT: &str =
     "there is no report of a finished partition: reports appear a few seconds after the end of a partition";
+/// The report names this many of the documents that need no check.
+const EXAMPLES_MAX: usize = 10;
+const FINDINGS_PER_PAGE: usize = 1_000;
 
 /// Show a past network partition, and resolve its conflicts.
 ///
@@ -25,15 +31,20 @@ Examples:
   folkmoot partition ls
   folkmoot partition show  # the newest
   folkmoot partition show ID
+  folkmoot partition show --list ran_twice
   folkmoot --json partition show
   folkmoot partition resolve ID --keep majority --dry-run")]
 pub enum PartitionCommand {
     /// List the finished partitions, the newest first
     Ls,
-    /// Show the sides of a partition, what diverged, and how each conflict was resolved
+    /// Show the sides of a partition, the work to check, and how each conflict was resolved
     Show {
         /// The partition [default: the newest]
         id: Option<String>,
+        /// List all findings of this kind, instead of the report
+        #[arg(long, value_name = "KIND")]
+        #[arg(value_parser = PossibleValuesParser::new(FindingKind::NAMES).try_map(|name| name.parse::<FindingKind>()))]
+        list: Option<FindingKind>,
     },
     /// Resolve all conflicts between the sides of a partition by one rule
     #[command(after_long_help = "\
@@ -60,7 +71,7 @@ pub async fn partition(RemoteArgs { api, command }: RemoteArgs<PartitionCommand>
     let client = api.client()?;
     let partitions = client.partitions();
     let newest = async || partitions.list(None, Some(1)).await.map(|mut page| page.items.pop().map(|it| it.id));
-    let id = match command {
+    let (id, list) = match command {
         PartitionCommand::Ls => {
             let head = ["ID", "BEGAN", "LASTED", "SIDES", "DIVERGED", "CONFLICTS", "NOTE"];
             let table = Table::new(head).wrap(&[3]).if_empty(NO_REPORT);
@@ -78,14 +89,17 @@ pub async fn partition(RemoteArgs { api, command }: RemoteArgs<PartitionCommand>
             };
             return resolve(&client, &id, &request, output).await;
         }
-        PartitionCommand::Show { id: Some(id) } => Some(id),
-        PartitionCommand::Show { id: None } => newest().await?,
+        PartitionCommand::Show { id: Some(id), list } => (Some(id), list),
+        PartitionCommand::Show { id: None, list } => (newest().await?, list),
     };
     let Some(id) = id else {
         output.say(NO_REPORT);
         return if output.json { output.compact(&()) } else { Ok(()) };
     };
-    output.answer(partitions.get(&id).await?, describe)
+    let Some(kind) = list else { return output.answer(partitions.get(&id).await?, describe) };
+    let table = Table::new(["NAME", "DETAILS"]).wrap(&[1]).if_empty("the partition has no finding of this kind");
+    let page = async |after| partitions.findings(&id, kind, after, Some(FINDINGS_PER_PAGE)).await;
+    output.list(table, page, |_| false, |finding| [finding.name.clone(), details(finding)]).await
 }
 
 async fn resolve(client: &Client, id: &str, request: &PartitionResolution, output: Output) -> Result<(), Error> {
@@ -162,6 +176,14 @@ fn describe(partition: &Partition) -> Block {
             .iter()
             .map(|pair| format!("{} could not reach each other, but others on their side reached both", all(pair))),
     );
+    lines.extend(finding_lines(partition));
+    lines.extend(overruled_lines(partition));
+    lines.push(format!("\nconflicts between the sides: {}", partition.conflict_count));
+    lines.extend(partition.conflicts.iter().map(|conflict| conflict_lines(conflict, partition)));
+    let unlisted = partition.conflict_count.saturating_sub(partition.conflicts.len() as u64);
+    if unlisted > 0 {
+        lines.push(format!("  and {unlisted} more"));
+    }
     lines.push("\nunreachable members".to_owned());
     lines.extend(partition.observations.iter().map(|seen| {
         let lost = seen.lost.iter().map(|lost| {
@@ -170,41 +192,100 @@ fn describe(partition: &Partition) -> Block {
         });
         format!("  by {}: {}", named(&seen.observer), lost.collect::<Vec<_>>().join(", "))
     }));
+    lines.extend(other_changes(partition));
+    Block(lines.join("\n"))
+}
+
+fn finding_lines(partition: &Partition) -> Vec<String> {
+    if partition.findings.is_empty() {
+        return vec!["\nno task ran twice, and no lease was lost".to_owned()];
+    }
+    let mut lines = Vec::new();
+    for (kind, findings) in &partition.findings {
+        let title = match kind {
+            FindingKind::RanTwice => "ran twice",
+            FindingKind::LostLease => "lost its lease",
+            FindingKind::Overruled => "overruled successes",
+            FindingKind::InputLost => "used a result that was overruled",
+            FindingKind::LostToDeletion => "succeeded, but the task was deleted",
+        };
+        lines.push(format!("\n{title}: {}", findings.count));
+        lines.extend(findings.items.iter().map(|it| format!("  {}  {}", word(&it.name), word(&details(it)))));
+        let unlisted = findings.count.saturating_sub(findings.items.len() as u64);
+        if unlisted > 0 {
+            let id = word(&partition.id);
+            lines.push(format!("  and {unlisted} more: folkmoot partition show {id} --list {}", kind.name()));
+        }
+    }
+    lines
+}
+
+fn details(finding: &Finding) -> String {
+    let leases = finding.leases.iter().map(|lease| format!("{} had the token {}", lease.holder, lease.token));
+    Vec::from_iter(finding.attempts.iter().map(attempt_text).chain(leases)).join("; ")
+}
+
+fn attempt_text(attempt: &Attempt) -> String {
+    let flags = [
+        (attempt.offline, "offline"),
+        (attempt.lease_lost, "lease lost"),
+        (attempt.overruled, "overruled"),
+        (attempt.input_lost, "input lost"),
+    ];
+    let flags = Vec::from_iter(flags.into_iter().filter_map(|(is_set, name)| is_set.then_some(name)));
+    let flags = if flags.is_empty() { String::new() } else { format!(" ({})", flags.join(", ")) };
+    let host = attempt.host.as_ref().map(|host| format!(" at {host}")).unwrap_or_default();
+    format!("{}{host}: {}{flags}", attempt.worker, attempt.outcome)
+}
+
+fn overruled_lines(partition: &Partition) -> Vec<String> {
+    if partition.overruled_values.is_empty() {
+        return Vec::new();
+    }
+    let mut lines = vec![format!("\noverruled values: in {}", many(partition.overruled_documents.count, "document"))];
+    for overruled in &partition.overruled_values {
+        let writes = Vec::from_iter(overruled.writes.iter().map(|write| write_text(write, partition)));
+        let line = format!("{} {}: {}", overruled.document, overruled.field, writes.join(", which overruled: "));
+        lines.push(format!("  {}", word(&line)));
+    }
+    lines
+}
+
+/// Counts what needs no check, and names the commands that list it.
+fn other_changes(partition: &Partition) -> Vec<String> {
+    let mut lines = Vec::new();
     let work = "changed tasks, VMs and other documents with quorum fields";
     for (counted, label) in [(&partition.diverged, "changed on both sides"), (&partition.work, work)] {
         lines.push(format!("\n{label}: {}", counted.count));
-        lines.extend(counted.names.iter().map(|name| format!("  {}", word(name))));
+        lines.extend(counted.names.iter().take(EXAMPLES_MAX).map(|name| format!("  {}", word(name))));
+        let unlisted = counted.count.saturating_sub(counted.names.len().min(EXAMPLES_MAX) as u64);
+        lines.extend((unlisted > 0).then(|| format!("  and {unlisted} more")));
     }
-    let locks = partition.locks.iter();
-    lines.extend(locks.map(|lock| {
+    lines.extend(partition.locks.iter().take(EXAMPLES_MAX).map(|lock| {
         format!("  lock {} has a new holder since the split, with token {}", word(&lock.name), lock.token)
     }));
-    lines.push(format!("\nconflicts between the sides: {}", partition.conflict_count));
-    lines.extend(partition.conflicts.iter().map(|conflict| conflict_lines(conflict, partition)));
-    let unlisted = partition.conflict_count.saturating_sub(partition.conflicts.len() as u64);
-    if unlisted > 0 {
-        lines.push(format!("  and {unlisted} more"));
-    }
+    // The dates are rounded down.
+    let (from, until) = (date(partition.from_ms), date(partition.until_ms.saturating_add(1_000)));
+    lines.push(format!("\nTo see all changes, run:\n  folkmoot history diff --from {from} --to {until}"));
     if partition.sides.len() > 1 {
         lines.push(format!(
-            "\nA field whose type decides, such as `lww`, or that one side removed, has no conflict. To see all fields \
-             in which the sides differed, run:\n  folkmoot partition resolve {} --keep newest --dry-run",
+            "To see all fields in which the sides differed, including those that one side removed, run:\n  folkmoot \
+             partition resolve {} --keep newest --dry-run",
             word(&partition.id)
         ));
     }
-    Block(lines.join("\n"))
+    lines
+}
+
+fn write_text(write: &ConflictWrite, partition: &Partition) -> String {
+    written(partition.names.get(&write.node).unwrap_or(&write.node), write.value.as_ref())
 }
 
 fn conflict_lines(conflict: &PartitionConflict, partition: &Partition) -> String {
     let PartitionConflict { id, document, field, status, value, writes, why, .. } = conflict;
     let field = field.as_ref().map(|field| format!(" {field}")).unwrap_or_default();
     let mut lines = vec![format!("{document}{field}: {}  [{id}]", status.replace('_', " "))];
-    for write in writes {
-        lines.push(format!(
-            "  {}",
-            written(partition.names.get(&write.node).unwrap_or(&write.node), write.value.as_ref())
-        ));
-    }
+    lines.extend(writes.iter().map(|write| format!("  {}", write_text(write, partition))));
     lines.extend(value.iter().map(|value| format!("  result: {value}")));
     lines.push(format!("  {why}"));
     Vec::from_iter(lines.iter().map(|line| format!("  {}", word(line)))).join("\n")

@@ -5,7 +5,7 @@ use folkmoot_contract::base::audit::Patterns;
 use folkmoot_contract::base::cache::CacheStatistics;
 use folkmoot_contract::base::capacity::{Amounts, Placed};
 use folkmoot_contract::base::instances::{Instance, InstanceSpec};
-use folkmoot_contract::base::partitions::Partition;
+use folkmoot_contract::base::partitions::{Finding, FindingKind, Partition};
 use folkmoot_contract::base::policy::Policy;
 use folkmoot_contract::base::services::ServiceSpec;
 use folkmoot_contract::base::tasks::{RetentionChange, Task, TaskSpec};
@@ -375,6 +375,9 @@ resources! {
             = GET "/v1/partitions" json!({ "before": before, "limit": limit });
         /// Reads the report of a partition.
         get[id] -> Partition = GET "/v1/partitions/{id}";
+        /// Returns a page of the findings of one kind, such as the tasks that ran twice.
+        findings[id](kind: FindingKind, after: Option<String>, limit: Option<usize>) -> Page<Finding>
+            = GET "/v1/partitions/{id}/findings" json!({ "kind": kind, "after": after, "limit": limit });
         /// Resolves one page of the conflicting writes of the sides.
         resolve[id](request: &PartitionResolution) -> Page<ResolvedClash> = POST "/v1/partitions/{id}/resolve" request;
     }

@@ -15,6 +15,7 @@ use serde_json::{Map, Value as Json};
 use super::handover;
 use super::host::Host;
 use super::leases::{Grant, not_held};
+use super::partitions::evidence;
 use super::write::Reserved;
 
 /// The maximum number of tries for one decision. A decision is tried again only if another node has just decided for
@@ -130,6 +131,9 @@ pub async fn decide_before_creation<H: Host>(
         DecisionError::Field(field) => DecideError::Field { field, collection: address.collection().to_owned() },
         DecisionError::Invalid(why) => DecideError::Invalid(why),
     })?;
+    if change.take.is_some() {
+        evidence::record_lost_lease(host, address.as_str()).await;
+    }
     change.handover = handover::of_decision(host, address.as_str(), &change);
     let asked = host.monotonic_now();
     let FieldsVerdict { outcome, register } = propose_as_owner(host, address, &change).await?;

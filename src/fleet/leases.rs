@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::handover;
 use super::host::Host;
+use super::partitions::evidence;
 
 /// The first voter acts on an expired lease at once. Each further voter waits this much longer than the one before.
 const VOTER_STAGGER_US: u64 = 1_000_000;
@@ -41,6 +42,9 @@ pub async fn propose_lock_change<H: Host>(
     name: &str,
     change: LockChange,
 ) -> Result<LockVerdict, QuorumError> {
+    if matches!(change, LockChange::Acquire { .. }) {
+        evidence::record_lost_lease(host, name).await;
+    }
     match host.propose(name, handover::lock_request(host, name, change)).await? {
         QuorumReply::Lock(verdict) => Ok(verdict),
         _ => Err(QuorumError::Unknown),

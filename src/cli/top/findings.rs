@@ -61,7 +61,8 @@ pub fn findings(snapshot: &Snapshot) -> Vec<FleetFinding> {
         add(Tone::Bad, format!("{subject} unreachable"), advice);
     }
     if !snapshot.quorum && !members.is_empty() {
-        let advice = "It refuses locks, VM starts and task claims. `folkmoot members ls --voters` lists the voters.";
+        let advice = "It refuses locks, VM starts and claims, except those of offline tasks. \
+                      `folkmoot members ls --voters` lists the voters.";
         add(Tone::Bad, "This node cannot reach a majority of the voters".to_owned(), advice);
     }
     if let Some(subject) = subject(members, Tone::Warn) {

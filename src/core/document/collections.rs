@@ -17,6 +17,8 @@ pub const IDEMPOTENCY: &str = "idempotency";
 pub const REPEATS: &str = "repeats";
 /// The collection of the highest fencing token that has written under each lock.
 pub const LOCK_FENCES: &str = "lock_fences";
+/// The collection of the work that an operator should check after a partition.
+pub const PARTITION_FINDINGS: &str = "partition_findings";
 /// The collection of the messages between workers and agents.
 pub const MAILBOXES: &str = "mailboxes";
 /// The collection of the replicated entries of the cache.
@@ -77,7 +79,7 @@ pub enum CollectionProperty {
 }
 
 /// The table of the built-in collections.
-pub static ALL: [BuiltinCollection; 26] = [
+pub static ALL: [BuiltinCollection; 27] = [
     row("advisor", Definitions, "`folkmoot conflicts advisor train`", &[System, AdminsOnly]),
     row("agents", Any, "`folkmoot agent …`", &[Bulk]),
     // A written entry would look new. The rule covers only the names that the cache itself uses.
@@ -100,6 +102,7 @@ pub static ALL: [BuiltinCollection; 26] = [
         &[System, AdminsOnly, OfCluster, PerNode, SelfReconciled, Essential],
     ),
     row("observation_vectors", Any, "the setting `embeddings`", &[AdminsOnly, Internal, SelfReconciled, Bulk]),
+    row("partition_findings", OnlyDeletions, "the voters", &[System, AdminsOnly, Internal, OfCluster, PerNode]),
     row("partitions", Any, "`folkmoot partition …`", &[AdminsOnly, OfCluster, PerNode]),
     row("policies", Definitions, "`folkmoot conflicts policy put`", &[System, AdminsOnly]),
     row("queues", Any, "`folkmoot queue set`", &[Essential]),

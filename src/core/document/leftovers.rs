@@ -109,7 +109,7 @@ fn counts_in_any_creation(key: &[u8], value: &[u8]) -> bool {
 
 /// False for the collections that Folkmoot maintains itself. Their lost edits are no conflicts. They also count in a
 /// successor, because a worker or a mailbox that is created again stands for the same thing as before.
-pub(super) fn tracks_lost_edits(collection: &str) -> bool {
+pub(crate) fn tracks_lost_edits(collection: &str) -> bool {
     collection == "vms" || collections::find(collection).is_none()
 }
 

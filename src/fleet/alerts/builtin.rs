@@ -29,7 +29,7 @@ pub struct BuiltInAlert {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltInAlert; 48] = [
+pub static BUILT_INS: [BuiltInAlert; 49] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
         .advise("Start the voters that `folkmoot members ls --voters` marks as unreachable, or repair the network"),
@@ -167,6 +167,11 @@ pub static BUILT_INS: [BuiltInAlert; 48] = [
         .advise("Start a worker for this queue. `folkmoot worker ls` shows whether its workers are silent or draining"),
     state("task_failed", Warning, Work, "Tasks of a queue have failed for good, and nobody has dealt with them")
         .advise("Remove the cause, and run `folkmoot task retry`, or give the tasks up with `folkmoot task discard`"),
+    state("task_result_lost", Warning, Work, "Tasks have succeeded, but were deleted before their reports arrived")
+        .advise(
+            "Check what this work has changed: `folkmoot partition show --list lost_to_deletion` lists the tasks, and \
+             with `--json` their results. Keep finished tasks for longer with `folkmoot queue set`",
+        ),
     // A server needs some time to restart and to load its model.
     state("embeddings_failed", Warning, Work, "The embeddings endpoint of this node does not work")
         .after(30)

@@ -209,8 +209,8 @@ fn quorum(replica: &Replica) -> Option<Condition> {
     match replica.membership().check_quorum() {
         Err(QuorumError::NoQuorum { reached, voters }) => {
             let text = format!(
-                "this node reaches {reached} of {voters} voters, so it cannot grant locks, VMs or tasks. Start the \
-                 other voters, or repair the network. {RECOVER}"
+                "this node reaches {reached} of {voters} voters, so it grants no locks or VMs, and only offline \
+                 tasks. Start the other voters, or repair the network. {RECOVER}"
             );
             Some(with(Condition::new("no_quorum", text), json!({ "reached": reached, "voters": voters })))
         }

@@ -176,7 +176,7 @@ impl<'a> WriteConflictFinder<'a> {
         before
     }
 
-    fn registers(&self, document: &Document, schema: &Schema) -> Vec<WriteConflict> {
+    pub(super) fn registers(&self, document: &Document, schema: &Schema) -> Vec<WriteConflict> {
         let Some(view) = DocumentView::of(document, schema, self.replica_table) else { return Vec::new() };
         let mut registers: BTreeMap<ConflictSite, Vec<SideWrite>> = BTreeMap::new();
         for cell in leftovers::strip(document).cells() {

@@ -133,6 +133,9 @@ fn partition_of(group: &[&(String, Observation)]) -> Partition {
         one_way,
         apart_within,
         away: owned(away),
+        findings: BTreeMap::new(),
+        overruled_values: Vec::new(),
+        overruled_documents: counted(all().map(|observed| (observed.overruled, &observed.overruled_names))),
         diverged: counted(all().map(|observed| (observed.both, &observed.diverged))),
         work: counted(all().map(|observed| (observed.work, &observed.work_names))),
         locks: locks(all()),
@@ -228,6 +231,8 @@ mod tests {
             conflicts: 0,
             examples: Vec::new(),
             unrelated: Vec::new(),
+            overruled: 0,
+            overruled_names: Vec::new(),
         };
         (format!("{from_ms:013}-{by}"), observation)
     }

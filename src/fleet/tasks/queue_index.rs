@@ -16,6 +16,7 @@ use super::prerequisites::{DependencyGraph, Edges, PrerequisiteCounts, Prerequis
 use super::workflow::read;
 use super::{ATTEMPTS, Blocker, COLLECTION, Outcome, Task, TaskState, is_task};
 use crate::host::{FellBehind, Host, read_fields};
+use crate::partitions::evidence;
 
 /// The depth of a queue: the number of its tasks in each state.
 pub type Depth = BTreeMap<TaskState, u64>;
@@ -84,6 +85,8 @@ pub struct QueueIndex {
     unsettled: BTreeMap<String, bool>,
     /// Offline tasks with a running attempt, which need not be the one that holds the task.
     running_offline: BTreeSet<String>,
+    /// Tasks that a partition may have harmed, and that have changed since this node last recorded them.
+    remarkable: BTreeSet<String>,
 }
 
 /// The summary that the [`QueueIndex`] keeps of one task: just enough to order, count and select it without reading its
@@ -242,6 +245,7 @@ impl QueueIndex {
         self.held_by.clear();
         self.unsettled.clear();
         self.running_offline.clear();
+        self.remarkable.clear();
         host.document_names(&format!("{COLLECTION}/")).iter().for_each(|name| self.index_document(host, name));
     }
 
@@ -280,7 +284,9 @@ impl QueueIndex {
     fn index_attempts(&mut self, id: &str, task: Option<&Task>) {
         self.unsettled.remove(id);
         self.running_offline.remove(id);
+        self.remarkable.remove(id);
         let Some(task) = task else { return };
+        self.remarkable.extend(evidence::is_remarkable(task).then(|| id.to_owned()));
         let unsettled = task.attempts.iter().filter(|attempt| attempt.is_unsettled());
         if let Some(has_ended) = unsettled.map(|attempt| attempt.outcome != Outcome::Running).max() {
             self.unsettled.insert(id.to_owned(), has_ended);
@@ -526,6 +532,11 @@ impl QueueIndex {
 
     pub(super) fn running_offline(&self) -> impl Iterator<Item = &str> {
         self.running_offline.iter().map(String::as_str)
+    }
+
+    /// Removes and returns tasks whose [evidence] may be out of date.
+    pub(crate) fn take_remarkable(&mut self, limit: usize) -> Vec<String> {
+        std::iter::from_fn(|| self.remarkable.pop_first()).take(limit).collect()
     }
 
     /// Pending tasks that somebody asked to cancel.

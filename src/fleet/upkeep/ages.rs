@@ -54,9 +54,9 @@ pub(super) async fn record_samples<H: UpkeepHost>(host: H) {
     let mut ages = WriteAges::decode(host.load(StateFile::Ages), host.now());
     let are_needed = |replica: &Replica| {
         let state = replica.state();
-        let has_any = |collections: [&str; 2]| collections.iter().any(|it| state.visible_in(it).next().is_some());
-        has_any([messages::COLLECTION, tasks::COLLECTION])
-            || is_voter(replica) && has_any(records::COLLECTIONS)
+        let has_any = |collections: &[&str]| collections.iter().any(|it| state.visible_in(it).next().is_some());
+        has_any(&[messages::COLLECTION, tasks::COLLECTION])
+            || is_voter(replica) && has_any(&records::COLLECTIONS)
             || state.leftovers_from(Bound::Unbounded).next().is_some()
             || expiring_collections(replica).next().is_some()
     };

@@ -8,6 +8,7 @@ use futures::future::join_all;
 
 use super::waiting::{tick, until_voter_with};
 use super::{UpkeepHost, WriteAges};
+use crate::partitions::evidence;
 use crate::tasks::queue_index::QueueIndex;
 use crate::tasks::{COLLECTION, DECIDED_AT_ONCE, Task, Tasks, retention};
 
@@ -44,6 +45,10 @@ pub(super) async fn delete_finished_tasks<H: UpkeepHost>(host: H) {
 /// Returns false if no task was deleted.
 async fn delete_next<H: UpkeepHost>(tasks: &Tasks<H>) -> bool {
     let due = next_due(tasks, DECIDED_AT_ONCE);
+    // The report of a partition may need their attempts.
+    for task in due.iter().filter(|task| evidence::is_remarkable(task)) {
+        evidence::record_task(&tasks.host, &task.id);
+    }
     let results = join_all(due.iter().map(|task| retention::delete(tasks, task))).await;
     for (task, result) in due.iter().zip(&results) {
         if let Err(error) = result {

@@ -8,6 +8,7 @@
 //! | `cleanup` | frees them once no renewal can arrive anymore |
 //! | `leftovers` | frees the edits that lost against a deletion, and the records of removed increments |
 //! | `messages`, `idempotency`, `finished_tasks`, `records` | delete these after their retention |
+//! | `findings` | records the work that the report of a partition must name |
 //! | `lock_fences` | deletes the fences that the writes under locks have left |
 //! | `leases`, `capacity` | take back the work and the rights of lost holders |
 //! | `attempts` | times the leases of tasks that run without a quorum, and settles their outcomes |
@@ -26,6 +27,7 @@ mod cleanup;
 mod departed;
 mod disputes;
 pub mod expiry;
+mod findings;
 mod finished_tasks;
 mod folding;
 pub mod idempotency;
@@ -178,6 +180,7 @@ pub fn tasks<H: UpkeepHost>(host: &H, parts: UpkeepOptions<H>) -> Vec<(&'static 
         ("messages", messages::delete_expired(host()).boxed()),
         ("idempotency", idempotency::delete_expired(host(), parts.key_age).boxed()),
         ("retention", finished_tasks::delete_finished_tasks(host()).boxed()),
+        ("findings", findings::record(host()).boxed()),
         ("records", records::delete_old(host()).boxed()),
         ("cache", sweep_cache(parts.cache).boxed()),
         ("leases", leases::handle_expired_leases(host()).boxed()),

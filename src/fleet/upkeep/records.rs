@@ -1,10 +1,12 @@
-//! Deletes old reports of network partitions, and old *notes*, which record how a conflict was decided or escalated,
-//! once their conflict has ended. The nodes that wrote them cannot do that, because most of them are gone by then.
+//! Deletes old reports of network partitions with their findings, and old *notes*, which record how a conflict was
+//! decided or escalated, once their conflict has ended. The nodes that wrote them cannot do that, because most of them
+//! are gone by then.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use folkmoot_core::document::Document;
+use folkmoot_core::document::collections::PARTITION_FINDINGS;
 use folkmoot_core::engine::conflicts::escalation::COLLECTION as NOTES;
 use folkmoot_core::engine::partition::{COLLECTION as REPORTS, FIELD};
 use folkmoot_core::engine::{Now, Replica};
@@ -14,7 +16,7 @@ use super::waiting::{until_documents, until_members};
 use super::{UpkeepHost, WriteAges};
 
 /// The collections of these records.
-pub const COLLECTIONS: [&str; 2] = [NOTES, REPORTS];
+pub const COLLECTIONS: [&str; 3] = [NOTES, REPORTS, PARTITION_FINDINGS];
 
 /// A report stays for `Limits::departed_ms`, and a note this many times as long. By default that is about a year, as in
 /// the audit, because people decide few conflicts and the advisor learns from them.
@@ -32,7 +34,10 @@ pub(super) async fn delete_old<H: UpkeepHost>(host: H) {
         until_members(&host, is_first_voter).await;
         let may_decide =
             |it: &Replica| it.membership().is_up_to_date_with_quorum(host.now()) && !it.conflicts().is_behind();
-        let is_clean = host.read_replica(may_decide) && sweep_one(&host, NOTES).await & sweep_one(&host, REPORTS).await;
+        let is_clean = host.read_replica(may_decide)
+            && sweep_one(&host, NOTES).await
+                & sweep_one(&host, REPORTS).await
+                & sweep_one(&host, PARTITION_FINDINGS).await;
         host.sleep(if is_clean { pause } else { AGAIN }).await;
     }
 }

@@ -2,15 +2,17 @@
 
 use folkmoot_contract::{Page, PartitionPage, PartitionResolution, ResolvedClash, Role};
 use folkmoot_fleet::partitions::Partition;
+use folkmoot_fleet::partitions::findings::{Finding, FindingKind};
 use folkmoot_node::PartitionError;
 
 use super::conflicts::{DETECTION_WAIT, by};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
-use crate::http::query::{LIMIT, Parameter};
+use crate::http::query::{AFTER, LIMIT, Parameter};
 
 static BEFORE: Parameter = Parameter::text("before", 64, "Continue before this id: the `next` of the previous page.");
+static KIND: Parameter = Parameter::one_of("kind", &FindingKind::NAMES, "The kind of findings (default `ran_twice`).");
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/partitions", "listPartitions", list)
@@ -23,10 +25,15 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/partitions/{id}", "readPartition", read)
         .needs(Role::Read, Subject::Cluster)
         .description(
-            "Shows a finished partition: the members on each side, the documents that diverged, tasks and VMs that \
-             changed, and how each conflict was resolved. `id` can be the id of any observation of the partition. \
+            "Shows a finished partition: the members on each side, the tasks that ran twice, lost leases, what was \
+             overruled, and how each conflict was resolved. `id` can be the id of any observation of the partition. \
              Nodes with the same state give the same report.",
         )
+        .problems(&[Kind::NotFound]);
+    api.on("GET /v1/partitions/{id}/findings", "listPartitionFindings", list_findings)
+        .needs(Role::Read, Subject::Cluster)
+        .description("Lists all findings of one kind of a finished partition, such as the tasks that ran twice.")
+        .takes(&[&KIND, &AFTER, &LIMIT])
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/partitions/{id}/resolve", "resolvePartition", resolve)
         .for_admins()
@@ -54,6 +61,11 @@ async fn read(req: ApiRequest) -> HandlerResult<Partition> {
         conflict.why = "Only an admin can see the values of this document.".to_owned();
     }
     Ok(partition)
+}
+
+async fn list_findings(req: ApiRequest) -> HandlerResult<Page<Finding>> {
+    let kind = req.params.text(&KIND).and_then(|name| name.parse().ok()).unwrap_or(FindingKind::RanTwice);
+    Ok(req.node.partitions().findings(req.name(), kind, req.params.after(), req.params.limit())?)
 }
 
 async fn resolve(req: ApiRequest, body: PartitionResolution) -> HandlerResult<Page<ResolvedClash>> {

@@ -123,7 +123,7 @@ fn quorum(voters: &Probe<Voters>) -> DoctorFinding {
     let check = Check("cluster.quorum");
     match voters.as_ref().map(|voters| (voters.quorum, voters.voters.len())) {
         Ok((false, _)) => check.failure(
-            "this node reaches no majority of the voters, so it grants no locks, VMs or tasks",
+            "this node reaches no majority of the voters, so it grants no locks or VMs, and only offline tasks",
             "Start the other hosts, and connect them. If most voters are lost for good, read `folkmoot members recover \
              --help`",
         ),

@@ -7,14 +7,19 @@ use std::sync::Arc;
 
 use super::cause::{Cause, ConflictAfterHeal};
 use super::observation::NAMES_MAX;
+use super::report::wall_ms;
 use super::tracker::FOUND_MAX;
 use super::{PartitionContext, PartitionTracker};
-use crate::crdt::FieldKind;
+use crate::crdt::{FieldKind, Value, map};
 use crate::document::address::collection_of;
+use crate::document::leftovers::tracks_lost_edits;
+use crate::document::{CellKey, CellRef};
 use crate::engine::work::{WorkBudget, count_visits};
 
 /// To look up and remember the conflicts of a document takes as long as to visit this many documents.
 const CONFLICTS_COST: usize = 4;
+/// To read this many bytes of a document takes as long as to visit one.
+const BYTES_PER_VISIT: usize = 1_024;
 
 /// The totals for the report of a partition: how many documents changed on this side (`here`), on the other side
 /// (`there`), and on both. They cover all members that came back, and are computed over several steps.
@@ -28,6 +33,8 @@ pub(super) struct SideComparison {
     pub both: CountedNames,
     /// The changed work documents, such as tasks.
     pub work: CountedNames,
+    /// The documents in which the type `lww` has overruled a value.
+    pub overruled: CountedNames,
     /// The conflicts between the sides that had no room in [`PartitionTracker::conflicts`].
     pub further_conflicts: u64,
 }
@@ -54,6 +61,7 @@ impl PartitionTracker {
         if has_arrived && self.searches.is_empty() && self.has_seen_all(!conflicts.is_behind(), cx.now.mono_ms()) {
             self.comparison.get_or_insert_default();
         }
+        let from_ms = self.began_ms().map_or(0, |began_ms| wall_ms(began_ms, cx.now));
         let Some(comparison) = self.comparison.as_mut().filter(|comparison| !comparison.is_done) else { return };
         let rest = (Bound::Excluded(&*comparison.after), Bound::Unbounded);
         let sides = self.returned.values().flat_map(|back| [(&back.changed.here, true), (&back.changed.there, false)]);
@@ -87,6 +95,12 @@ impl PartitionTracker {
                 continue;
             }
             comparison.both.add(name);
+            if let Some(document) = cx.documents.state.document(name).filter(|_| tracks_lost_edits(collection)) {
+                budget.spend(document.live_bytes() / BYTES_PER_VISIT);
+                if document.live_cells().any(|cell| has_overruled_value(cell, from_ms)) {
+                    comparison.overruled.add(name);
+                }
+            }
             budget.spend(CONFLICTS_COST * conflicts.contested_registers(name).max(1));
             for conflict in conflicts.listed_in(name).filter(|conflict| !conflict.involves_other_documents()) {
                 // A full list gets no more entries, so no conflict counts twice.
@@ -102,4 +116,19 @@ impl PartitionTracker {
             }
         }
     }
+}
+
+/// True for a cell of the type `lww` with different concurrent values, of which one was written since `from_ms`.
+fn has_overruled_value(cell: CellRef<'_>, from_ms: u64) -> bool {
+    let Some(CellKey { tag, sub, .. }) = CellKey::decode(cell.key) else { return false };
+    let kind = match FieldKind::from_tag(tag) {
+        Some(FieldKind::Map) => map::decode_key(sub).map(|(kind, _)| kind),
+        kind => kind,
+    };
+    if kind != Some(FieldKind::Lww) || cell.live_entries().all(|entry| entry.at.ms() < from_ms) {
+        return false;
+    }
+    let mut values = cell.live_entries().filter_map(|entry| Value::decode(entry.value?).ok());
+    let first = values.next();
+    values.any(|value| Some(&value) != first.as_ref())
 }

@@ -57,6 +57,12 @@ pub struct Observation {
     /// other side, they look like a result of the merge.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unrelated: Vec<String>,
+    /// The number of documents in which the type `lww` has overruled a value of one side.
+    #[serde(default)]
+    pub overruled: u64,
+    /// The names of these documents, up to a limit.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overruled_names: Vec<String>,
 }
 
 impl Observation {
@@ -83,7 +89,8 @@ impl Observation {
             && short(report.work_names.len())
             && short(report.locks.len())
             && short(report.examples.len())
-            && short(report.unrelated.len());
+            && short(report.unrelated.len())
+            && short(report.overruled_names.len());
         fits.then_some(report)
     }
 }
@@ -125,6 +132,8 @@ mod tests {
             conflicts: 1,
             examples: vec![ConflictRef { id: "c".into(), document: "vms/1".into(), field: None }],
             unrelated: Vec::new(),
+            overruled: 0,
+            overruled_names: Vec::new(),
         }
     }
 

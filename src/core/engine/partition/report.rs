@@ -140,6 +140,8 @@ impl PartitionTracker {
             conflicts: between.len() as u64 + comparison.further_conflicts,
             examples: between.into_values().take(NAMES_MAX).collect(),
             unrelated: of_this_side.into_keys().take(NAMES_MAX).collect(),
+            overruled: comparison.overruled.count,
+            overruled_names: comparison.overruled.names.clone(),
             lost,
         }
     }

@@ -14,7 +14,8 @@ use folkmoot_core::document::view::format_dot;
 use folkmoot_core::document::{Address, Document, Edit, Schema, path};
 use folkmoot_core::history::archive::{ArchiveError, ArchiveView, PastState, Selection};
 use folkmoot_fleet::partitions::conflicts::{ConflictSite, EarlierVersion, WriteConflict, WriteConflictFinder};
-use folkmoot_fleet::partitions::{Partition, PartitionConflict, partitions};
+use folkmoot_fleet::partitions::findings::{self, Finding, FindingKind};
+use folkmoot_fleet::partitions::{Partition, PartitionConflict, partitions, with_details};
 use serde_json::Value as Json;
 
 use super::super::read::{DetachedDocument, paginate};
@@ -97,7 +98,8 @@ impl Partitions {
     }
 
     /// Lists at most `limit` partitions, the newest first. Only partitions with an id lower than `before` are listed.
-    /// Also returns the value of `before` for the next page.
+    /// Also returns the value of `before` for the next page. Only [`Partitions::get`] and [`Partitions::last`] fill in
+    /// `findings` and `overruled_values`.
     pub fn list(&self, before: Option<&str>, limit: usize) -> (Vec<Partition>, Option<String>) {
         let newest = partitions(&self.node.inner.replica.read()).into_iter().rev();
         let earlier = newest.filter(|partition| before.is_none_or(|before| partition.id.as_str() < before));
@@ -107,19 +109,37 @@ impl Partitions {
     /// Finds a partition. `id` can be the id of any member's report on the partition. The id of the partition itself
     /// can change until all members have reported.
     pub fn get(&self, id: &str) -> Option<Partition> {
+        Some(with_details(&self.node, self.find(id)?))
+    }
+
+    fn find(&self, id: &str) -> Option<Partition> {
         partitions(&self.node.inner.replica.read()).into_iter().find(|partition| partition.is_called(id))
     }
 
     /// The newest finished partition.
     pub fn last(&self) -> Option<Partition> {
-        partitions(&self.node.inner.replica.read()).pop()
+        let partition = partitions(&self.node.inner.replica.read()).pop()?;
+        Some(with_details(&self.node, partition))
+    }
+
+    /// Lists at most `limit` findings of one kind. Call it again with `after` set to the page's `next`, until that is
+    /// `None`.
+    pub fn findings(
+        &self,
+        id: &str,
+        kind: FindingKind,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Page<Finding>, Error> {
+        let partition = self.find(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()))?;
+        Ok(findings::list(&self.node, &partition, kind, after, limit).into())
     }
 
     /// Resolves one page of the conflicting writes of the sides of a partition. Call it again with
     /// `after` set to the page's `next`, until that is `None`. The writes are on this node's disk when it returns.
     pub async fn resolve(&self, id: &str, request: &PartitionResolution) -> Result<Page<ResolvedClash>, Error> {
         self.node.check_has_data()?;
-        let partition = self.get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()))?;
+        let partition = self.find(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()))?;
         let side = kept_side(&partition, &request.keep)?;
         let selection = Selection { after: request.after.clone(), ..Selection::prefix("") };
         let view = self.node.history().view(&selection, HybridTime::from_ms(partition.from_ms)).await;

@@ -30,12 +30,13 @@ const CONFIRM_TIME_MAX: Duration = Duration::from_secs(5);
 /// the moment, and the earlier conditions then stay.
 type Inspection = fn(&Monitor, &mut InspectionState) -> Option<Vec<Condition>>;
 
-const INSPECTIONS: [(&str, Inspection); 11] = [
+const INSPECTIONS: [(&str, Inspection); 12] = [
     ("conflicts", |monitor, _| Some(workload::inspect_conflicts(monitor))),
     ("recurrences", |monitor, _| Some(monitor.node.state.conflicts.recurrence_conditions(monitor.node.now()))),
     ("vms", |monitor, _| workload::inspect_vms(monitor)),
     ("services", |monitor, _| workload::inspect_services(monitor)),
-    ("queues", |monitor, _| queues::inspect_progress(monitor)),
+    ("queues", |monitor, notes| notes.progress.inspect(monitor)),
+    ("lost results", |monitor, _| Some(Vec::from_iter(queues::inspect_lost_results(monitor)))),
     ("failed tasks", |monitor, _| queues::inspect_failures(monitor)),
     ("jobs", |monitor, notes| notes.jobs.inspect(monitor)),
     ("unsent writes", |monitor, _| Some(monitor.members.unsent_conditions())),
@@ -48,6 +49,7 @@ const INSPECTIONS: [(&str, Inspection); 11] = [
 #[derive(Default)]
 struct InspectionState {
     jobs: jobs::JobInspector,
+    progress: queues::ProgressInspector,
     counts: limits::CachedUsageCounts,
 }
 

@@ -1,10 +1,11 @@
-//! Finds the conditions for the alerts `queue_stuck` and `task_failed`. Both come from the index of the queues, so
-//! their cost does not depend on the number of tasks.
+//! Finds the conditions for the alerts `queue_stuck`, `task_failed` and `task_result_lost`. They come from the index of
+//! the queues and from the findings of partitions, so their cost does not depend on the number of tasks.
 
 use std::collections::BTreeMap;
 
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
+use folkmoot_fleet::partitions::findings::recently_lost_results;
 use folkmoot_fleet::tasks::queue_index::QueueActivity;
 use folkmoot_fleet::tasks::retention::{self, DeletedFailures};
 
@@ -16,15 +17,40 @@ use crate::monitoring::Monitor;
 const BUSY_PATIENCE: f64 = 12.0;
 /// The maximum number of queues whose failures are conditions. Each evaluation visits them.
 const QUEUES_MAX: usize = 1_024;
+/// A lost result is an event, which nobody can undo. Its alert lasts this long, so that a person sees it.
+const LOST_RESULT_MS: u64 = 3_600_000;
 
-pub(super) fn inspect_progress(monitor: &Monitor) -> Option<Vec<Condition>> {
-    // Without a quorum, this node sees no claims.
-    monitor
-        .node
-        .read_replica(|replica| replica.membership().is_up_to_date_with_quorum(monitor.node.now()))
-        .then_some(())?;
-    let queues = Tasks::of(&monitor.node).activity().ok()?;
-    Some(queues.iter().filter_map(|queue| unclaimed(queue).or_else(|| blocked_for_good(queue))).collect())
+/// Finds the queues that are stuck.
+#[derive(Default)]
+pub(super) struct ProgressInspector {
+    /// The monotonic time of the last inspection with a quorum, in ms.
+    inspected_ms: u64,
+    conditions: Vec<Condition>,
+}
+
+impl ProgressInspector {
+    pub fn inspect(&mut self, monitor: &Monitor) -> Option<Vec<Condition>> {
+        let now = monitor.node.now();
+        if !monitor.node.read_replica(|replica| replica.membership().is_up_to_date_with_quorum(now)) {
+            return self.drop_moving_queues(monitor);
+        }
+        let queues = Tasks::of(&monitor.node).activity().ok()?;
+        self.inspected_ms = now.mono_ms();
+        self.conditions = queues.iter().filter_map(|it| unclaimed(it).or_else(|| blocked_for_good(it))).collect();
+        Some(self.conditions.clone())
+    }
+
+    /// Without a quorum, this node does not see all claims. But it does see that offline tasks get done on its side.
+    fn drop_moving_queues(&mut self, monitor: &Monitor) -> Option<Vec<Condition>> {
+        let now_ms = monitor.node.now().mono_ms();
+        let blind_ms = now_ms.saturating_sub(self.inspected_ms);
+        let before = self.conditions.len();
+        self.conditions.retain(|condition| {
+            let activity = Tasks::of(&monitor.node).0.with_index(|index| index.activity_of(&condition.subject, now_ms));
+            activity.idle_ms.is_none_or(|idle_ms| idle_ms >= blind_ms)
+        });
+        (self.conditions.len() < before).then(|| self.conditions.clone())
+    }
 }
 
 /// The condition of a queue in which tasks wait for a worker. Its value is the time without progress, because a long
@@ -71,6 +97,18 @@ pub(super) fn inspect_failures(monitor: &Monitor) -> Option<Vec<Condition>> {
         }
     }
     Some(queues.iter().take(QUEUES_MAX).map(|(queue, failures)| failures.condition(queue)).collect())
+}
+
+pub(super) fn inspect_lost_results(monitor: &Monitor) -> Option<Condition> {
+    let mut names = recently_lost_results(&monitor.node, LOST_RESULT_MS);
+    let first = names.next()?;
+    let (text, count) = match names.count() {
+        0 => (format!("{first} has succeeded, but was deleted before its report arrived"), 1),
+        more => {
+            (format!("{first} and {more} more have succeeded, but were deleted before their reports arrived"), more + 1)
+        }
+    };
+    Some(Condition { value: Some(count as f64), ..Condition::new("task_result_lost", text) })
 }
 
 /// The tasks of one queue that have failed for good, and that nobody has dealt with.

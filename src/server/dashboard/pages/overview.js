@@ -102,7 +102,8 @@ function findings(members, voters, firing, work) {
     voters?.quorum === false && {
       tone: 'bad',
       title: 'This node cannot reach a majority of the voters',
-      advice: 'It refuses locks, VM starts and task claims. `folkmoot members ls --voters` lists the voters.',
+      advice: 'It refuses locks, VM starts and claims, except those of offline tasks, and saves the results of tasks. ' +
+        '`folkmoot members ls --voters` lists the voters.',
     },
     ...workFindings(work),
     behind.length > 0 && {

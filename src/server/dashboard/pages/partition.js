@@ -1,4 +1,4 @@
-// The report of a partition that has ended: its sides, its conflicts, and the work that changed meanwhile.
+// The report of a partition that has ended: its sides, the work to check, its conflicts, and what else changed.
 
 import { TIMED_REFRESH_MS, useAnswer } from '../api.js';
 import { nameOf, titleOf } from '../live.js';
@@ -8,6 +8,7 @@ import { OUTCOME } from '../parts/outcome.js';
 import { duration, many, names, number, time } from '../parts/text.js';
 import { badge, Card, code, documentLink, html, shown } from '../parts/view.js';
 import { placeColumn } from './conflicts.js';
+import { attemptList } from './tasks.js';
 
 const SUMMARY = {
   Began: ({ id, from_ms: from }) => html`<a href=${link('partition', { id })}>${time(from)}</a>`,
@@ -16,6 +17,25 @@ const SUMMARY = {
   Conflicts: (partition) => number(partition.conflicts),
   Report: ({ id, complete, uncertain }) => html`<a href=${link('partition', { id })}>Open the report</a>
     ${' '}${!complete && badge('incomplete')}${' '}${uncertain && badge('uncertain')}`,
+};
+
+const FINDING_TITLES = {
+  ran_twice: 'Ran twice',
+  lost_lease: 'Lost its lease',
+  overruled: 'Overruled successes',
+  input_lost: 'Used a result that was overruled',
+  lost_to_deletion: 'Succeeded, but the task was deleted',
+};
+const FINDING = {
+  Name: ({ name }) => (/^(tasks|vms)\//.test(name) ? documentLink(name) : name),
+  Details: ({ attempts, leases = [] }) => attempts
+    ? attemptList(attempts)
+    : leases.map(({ holder, token }) => `${holder} had the token ${token}`).join(', '),
+};
+const OVERRULED = {
+  Field: ({ document, field }) => [documentLink(document), ` · ${field}`],
+  Written: OUTCOME.Written,
+  Result: ({ writes }) => `The value of ${nameOf(writes[0].node)} won`,
 };
 
 export function PastPartitions() {
@@ -31,6 +51,8 @@ export function Partition({ id }) {
 function Report({ id }) {
   return shown(useAnswer(`v1/partitions/${encodeURIComponent(id)}`), (report) => [
     summary(report),
+    findingsOf(report),
+    overruledValuesOf(report),
     conflictsOf(report),
     documents('Changed on both sides', report.diverged, 'No document was changed on both sides.'),
     documents('Tasks, VMs and other work that changed', report.work, 'No work changed during the partition.'),
@@ -64,6 +86,21 @@ function summary(report) {
   <//>`;
 }
 
+function findingsOf({ id, findings }) {
+  const kinds = Object.entries(FINDING_TITLES).filter(([kind]) => findings[kind]);
+  if (!kinds.length) return html`<${Card} title="Work to check · 0"><p>No task ran twice, and no lease was lost.</p><//>`;
+  return kinds.map(([kind, title]) => html`<h2>${title} · ${number(findings[kind].count)}</h2>
+    <${Listing} label=${title} path="v1/partitions/${encodeURIComponent(id)}/findings" query=${{ kind }}
+      columns=${FINDING} keyOf=${({ name }) => name} none="Nothing is left." />`);
+}
+
+function overruledValuesOf({ overruled_values: fields, overruled_documents: { count, names: some } }) {
+  return fields.length > 0 && html`<${Card} title="Overruled values">
+    <${PagedTable} label="Overruled values" columns=${OVERRULED} rows=${fields} />
+    ${count > some.length && html`<p class="note">${many(count - some.length, 'more document')} had such values.</p>`}
+  <//>`;
+}
+
 const CONFLICT = { Conflict: placeColumn, ...OUTCOME };
 
 function conflictsOf({ id, sides, conflicts, conflict_count: count }) {
@@ -74,8 +111,7 @@ function conflictsOf({ id, sides, conflicts, conflict_count: count }) {
     </div>
     ${count > conflicts.length && html`<p class="note">The report names only ${number(conflicts.length)} of them.</p>`}
     ${sides.length > 1 && html`<p class="muted">
-      A field whose type decides, such as ${code('lww')}, or that one side removed, has no conflict.
-      ${' '}To see all fields in which the sides differed, run
+      To see all fields in which the sides differed, including those that one side removed, run
       ${' '}${code(`folkmoot partition resolve ${id} --keep newest --dry-run`)}.
     </p>`}
   <//>`;

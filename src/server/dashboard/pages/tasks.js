@@ -24,6 +24,8 @@ export const TASK_TONES = {
 const STATES = Object.keys(TASK_TONES);
 const RETRIED = ['failed', 'cancelled'];
 const BLOCKERS_SHOWN = 3;
+const OUTCOME_TONES = { ...TASK_TONES, lost: 'bad', given_back: 'idle' };
+const ATTEMPT_FLAGS = ['provisional', 'offline', 'lease_lost', 'overruled', 'input_lost', 'of_other_task'];
 
 /** The counts are cheap to read. A watch would send an event for each step of each task. */
 export const useQueues = (version) => useAnswer('v1/queues', { version });
@@ -84,8 +86,9 @@ function queueColumns(onDone, hasBlocked) {
 
 const taskColumns = (onDone) => ({
   Task: ({ id }) => documentLink(`tasks/${id}`, id),
-  State: ({ state, stale, blocked_by: blockers }) => [
+  State: ({ state, stale, provisional, blocked_by: blockers }) => [
     badge(state, TASK_TONES[state]),
+    provisional && badge('provisional', 'warn'),
     blockers && badge('blocked', blockers[0].stuck ? 'bad' : 'waits'),
     stale?.length > 0 && badge('stale', 'warn'),
   ],
@@ -94,10 +97,26 @@ const taskColumns = (onDone) => ({
   }),
   Queue: ({ queue }) => queue,
   Worker: ({ worker }) => worker,
-  Attempt: (task) => `${task.attempt} of ${task.max_attempts}`,
+  Attempt: attemptCell,
   Created: (task) => time(task.created_ms),
   Details: details,
 });
+
+function attemptCell({ attempt, max_attempts: limit, attempts }) {
+  const count = `${attempt} of ${limit}`;
+  return attempts.length > 0 ? html`<details><summary>${count}</summary>${attemptList(attempts)}</details>` : count;
+}
+
+/** Who ran each attempt, where, when, and with what outcome. */
+export function attemptList(attempts) {
+  const line = ({ worker, host, started_ms: started, ended_ms: ended, outcome, error, result, ...flags }) => html`<li>
+    ${badge(outcome, OUTCOME_TONES[outcome])} ${worker}${host && ` at ${host}`}${started != null && `, ${time(started)}`}
+    ${started != null && ended >= started && `, ${duration(ended - started)}`}
+    ${ATTEMPT_FLAGS.filter((flag) => flags[flag]).map((flag) => [' ', badge(flag, 'warn')])}
+    ${error && [' ', code(cut(error, 120))]}${result != null && [' ', code(`result: ${json(result, 60)}`)]}
+  </li>`;
+  return html`<ul class="writes">${attempts.map(line)}</ul>`;
+}
 
 function waitsFor(blockers) {
   const reason = ({ state, stuck }) => (stuck && state === 'pending' ? 'stuck' : (state ?? 'missing'));

@@ -1,0 +1,167 @@
+//! Lists the *findings* of a partition: the tasks, VMs and locks that an operator should check.
+//!
+//! The voters copy each attempt and each lease that a partition may have harmed into a *record*, because a task can be
+//! deleted before anybody reads the report: see [`evidence`](super::evidence). A record does not name its partition,
+//! which may not have ended yet. It names a node and a time. That time comes from the clock of a node that also observes
+//! the partition, so it lies within the report however wrong that clock is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use folkmoot_base::attempts::Attempt;
+pub use folkmoot_base::partitions::{Finding, FindingKind, Findings, LostLease};
+use folkmoot_core::document::Document;
+use folkmoot_core::document::collections::PARTITION_FINDINGS;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::partition::FIELD;
+use serde::{Deserialize, Serialize};
+
+use super::Partition;
+use super::reports::TOLERANCE_MS;
+use crate::host::Host;
+
+/// A report names this many findings of each kind.
+const NAMED_MAX: usize = 50;
+/// The number of records that are read under one hold of the replica's lock.
+const RECORDS_AT_ONCE: usize = 128;
+/// The voter that writes a record may have observed nothing, and its clock may be behind by this much.
+const CLOCK_ERROR_MS: u64 = 3_600_000;
+
+/// An attempt or a lease that a partition may have harmed.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// The task, the VM or the lock.
+    pub name: String,
+    pub kinds: BTreeSet<FindingKind>,
+    /// The node that served the holder, if it is known.
+    pub node: Option<String>,
+    /// If a partition was the cause, that node had no quorum at some moment from this time until `until_ms`.
+    pub from_ms: u64,
+    pub until_ms: u64,
+    pub attempt: Option<Attempt>,
+    /// The attempts that began without knowing how `attempt` would end, or the other way round.
+    pub rivals: Vec<Attempt>,
+    pub lease: Option<LostLease>,
+}
+
+impl Record {
+    pub fn read(replica: &Replica, name: &str) -> Option<Self> {
+        Self::deserialize(replica.view(name)?.fields.get(FIELD)?).ok()
+    }
+
+    fn belongs_to(&self, partition: &Partition) -> bool {
+        if self.until_ms < partition.from_ms || self.from_ms > partition.until_ms.saturating_add(TOLERANCE_MS) {
+            return false;
+        }
+        // An offline attempt proves by itself that its node had no quorum.
+        let is_offline = self.attempt.as_ref().is_some_and(|attempt| attempt.offline);
+        is_offline || self.node.as_ref().is_none_or(|node| lacked_quorum(partition, node))
+    }
+
+    fn add_to(&self, finding: &mut Finding) {
+        for attempt in self.attempt.iter().chain(&self.rivals) {
+            if finding.attempts.iter().all(|known| known.id != attempt.id) {
+                finding.attempts.push(attempt.clone());
+            }
+        }
+        finding.attempts.sort_by_key(|attempt| (attempt.round, attempt.number, attempt.started_ms));
+        finding.leases.extend(self.lease.clone());
+        finding.leases.sort_by_key(|lease| lease.token);
+    }
+
+    fn finding(&self) -> Finding {
+        let mut finding = Finding { name: self.name.clone(), attempts: Vec::new(), leases: Vec::new() };
+        self.add_to(&mut finding);
+        finding
+    }
+}
+
+fn lacked_quorum(partition: &Partition, node: &String) -> bool {
+    // The sides are those of one moment, so a node's own word counts too.
+    partition.observations.iter().any(|observed| observed.observer == *node && !observed.quorum)
+        || partition.silent.contains(node)
+        || partition.sides.iter().any(|side| side.quorum != Some(true) && side.members.contains(node))
+}
+
+/// Counts the findings of each kind, and names the first ones.
+pub fn summarize<H: Host>(host: &H, partition: &Partition) -> BTreeMap<FindingKind, Findings> {
+    let mut summary = BTreeMap::<FindingKind, Findings>::new();
+    let mut last_names = BTreeMap::new();
+    for (_, record) in records_of(host, partition, None) {
+        for &kind in &record.kinds {
+            let findings = summary.entry(kind).or_default();
+            let is_new = last_names.insert(kind, record.name.clone()).as_ref() != Some(&record.name);
+            findings.count += u64::from(is_new);
+            if let Some(last) = findings.items.last_mut().filter(|last| last.name == record.name) {
+                record.add_to(last);
+            } else if findings.items.len() < NAMED_MAX {
+                findings.items.push(record.finding());
+            }
+        }
+    }
+    summary
+}
+
+/// Lists at most `limit` findings of one kind. Also returns the value of `after` for the next page.
+pub fn list<H: Host>(
+    host: &H,
+    partition: &Partition,
+    kind: FindingKind,
+    after: Option<&str>,
+    limit: usize,
+) -> (Vec<Finding>, Option<String>) {
+    let mut items: Vec<Finding> = Vec::new();
+    let mut last_id = None;
+    for (name, record) in records_of(host, partition, after).filter(|(_, it)| it.kinds.contains(&kind)) {
+        if let Some(last) = items.last_mut().filter(|last| last.name == record.name) {
+            record.add_to(last);
+        } else if items.len() < limit {
+            items.push(record.finding());
+        } else {
+            return (items, last_id);
+        }
+        last_id = Some(name[PARTITION_FINDINGS.len() + 1..].to_owned());
+    }
+    (items, None)
+}
+
+/// The tasks whose success was lost to a deletion, as recorded within the last `within_ms`.
+pub fn recently_lost_results<H: Host>(host: &H, within_ms: u64) -> impl Iterator<Item = String> {
+    let is_recent = move |replica: &Replica, document: &Document| {
+        replica.arrival_times().age_ms(document, FIELD, host.now()).is_some_and(|age_ms| age_ms < within_ms)
+    };
+    let recent = records(host, None, is_recent).map(|(_, record)| record);
+    recent.filter(|record| record.kinds.contains(&FindingKind::LostToDeletion)).map(|record| record.name)
+}
+
+fn records_of<H: Host>(
+    host: &H,
+    partition: &Partition,
+    after: Option<&str>,
+) -> impl Iterator<Item = (Arc<str>, Record)> {
+    // The records of earlier partitions are not even decoded.
+    let earliest_ms = partition.from_ms.saturating_sub(CLOCK_ERROR_MS);
+    let is_new_enough = move |_: &Replica, document: &Document| {
+        document.cells_of(FIELD).flat_map(|cell| cell.live_entries()).any(|entry| entry.at.ms() >= earliest_ms)
+    };
+    records(host, after, is_new_enough).filter(|(_, record)| record.belongs_to(partition))
+}
+
+/// The records after the id `after` that `is_wanted` accepts. Those of one task, VM or lock follow each other.
+fn records<H: Host>(
+    host: &H,
+    after: Option<&str>,
+    is_wanted: impl Fn(&Replica, &Document) -> bool,
+) -> impl Iterator<Item = (Arc<str>, Record)> {
+    let prefix = format!("{PARTITION_FINDINGS}/");
+    let mut after: Option<Arc<str>> = after.map(|id| format!("{prefix}{id}").into());
+    let next_batch = move || {
+        host.read_replica(|replica| {
+            let batch = Vec::from_iter(replica.state().visible(&prefix, after.as_deref()).take(RECORDS_AT_ONCE));
+            after = Some(batch.last()?.0.clone());
+            let wanted = batch.into_iter().filter(|(_, document)| is_wanted(replica, document));
+            Some(Vec::from_iter(wanted.filter_map(|(name, _)| Some((name.clone(), Record::read(replica, name)?)))))
+        })
+    };
+    std::iter::from_fn(next_batch).flatten()
+}
