@@ -103,6 +103,8 @@ async function coordination({ call, fails, own, transport }) {
   assert.deepEqual(await call('complete_task', { id, token: again.token, result: 'fine' }), { state: 'done' });
   assert.deepEqual((await call('claim_task', { queue: own, worker: 'bob' })).task.results, { [id]: 'fine' });
 
+  assert.match((await call('check_delivery', { wait_seconds: 30 })).detail, /no other permanent member/);
+
   const lock = await call('acquire_lock', { name: own, holder: 'ada' });
   await fails('acquire_lock', { name: own, holder: 'bob' }, /ada/);
   assert.equal((await call('acquire_lock', { name: own, holder: 'ada', token: lock.token })).token, lock.token);

@@ -50,6 +50,7 @@ class Session:
     def give_up_lost(self, refused: str | None, surviving: str) -> None:
         """Replaces the clock `refused`, or else the present one. What other calls have added since stays."""
         self.gaps += 1
+        self.remember(self.clock)
         self.advance(surviving, refused or self.clock)
 
     def reset(self) -> None:

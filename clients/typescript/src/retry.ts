@@ -134,6 +134,7 @@ export class Session {
 
   /** Replaces the clock `refused`, or else the present one. What other calls have added since stays. */
   giveUpLost(refused: string | undefined, surviving: string): void {
+    this.remember(this.clock);
     this.advance(refused ?? this.clock, surviving);
     this.gaps++;
   }
