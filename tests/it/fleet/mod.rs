@@ -8,6 +8,7 @@ pub mod drain;
 pub mod idle;
 pub mod jobs;
 pub mod messages;
+pub mod offline;
 pub mod prerequisites;
 pub mod retention;
 pub mod services;
