@@ -189,7 +189,7 @@ async fn a_node_that_is_cut_off_works_through_a_graph_and_the_voters_settle_it()
     let both = claim(&http, "both", "ash", LONG_MS).await;
     assert_eq!((&both["token"], &both["task"]["provisional"]), (&json!(0), &json!(true)));
     let request = json!({ "worker": "elm", "lease_ms": LONG_MS });
-    alone(&http, "POST", "both/claim", request.clone()).await.refused(409, "held");
+    alone(&http, "POST", "both/claim", request.clone()).await.refused(423, "held");
     alone(&http, "POST", "ordinary/claim", request.clone()).await.refused(503, "no-quorum");
     http.post("/v1/tasks/flaky/claim", request).await.refused(503, "no-quorum");
     complete(&http, &both, json!("west")).await.ok();
