@@ -272,6 +272,10 @@ mutants! {
     NeverSettled, "never-settled", "provisional reports stay provisional after the heal";
     OfflineAtOnce, "offline-at-once", "a node hands out offline tasks as soon as it has no quorum";
     OrdinaryOffline, "ordinary-offline", "a node without a quorum renews the lease of an ordinary task";
+    ReportUnsaved, "report-unsaved", "a node without a quorum acknowledges a report that it has not saved";
+    NeverOffline, "never-offline", "a node without a quorum hands out no offline tasks";
+    ProvisionalInput, "provisional-input", "any task takes a provisional result as that of its prerequisite";
+    InputLossUnflagged, "input-loss-unflagged", "an attempt is not flagged although its input has lost";
     CatchUpUntold, "catch-up-untold", "watches are not told of the documents that a catch-up has changed";
     KeyEndsEarly, "key-ends-early", "an idempotency key is forgotten after half of its time";
     LeaseGuessed, "lease-guessed", "a member that does not vote says that every lease is held";

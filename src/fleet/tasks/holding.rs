@@ -257,7 +257,9 @@ impl<H: Host> Tasks<H> {
                 // The voters may still take it under the lease, when they are back.
                 return Err(refusal.unwrap_or(TaskError::ResultTooLarge));
             }
-            self.save_report(id, attempt, ended)?;
+            if !self.host.planted(Mutant::ReportUnsaved) || self.check_quorum().is_ok() {
+                self.save_report(id, attempt, ended)?;
+            }
         } else if !is_repeat(attempt, ended) {
             return Err(superseded());
         }

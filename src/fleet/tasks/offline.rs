@@ -66,6 +66,7 @@ impl<H: Host> Tasks<H> {
         let since_ms = locked(self.host.offline_state()).no_quorum_since_ms;
         since_ms.is_some_and(|since_ms| now.mono_ms() >= since_ms + wait.as_millis() as u64)
             && self.host.read_replica(|it| !it.membership().has_quorum() && it.membership().is_up_to_date(now))
+            && !self.host.planted(Mutant::NeverOffline)
     }
 
     /// Gives an offline task to a worker without asking the voters. The claim has the token 0.

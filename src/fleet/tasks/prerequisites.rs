@@ -13,7 +13,7 @@ use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::session::SessionToken;
 use serde_json::{Map, Value as Json};
 
-use super::workflow::{address, read_decided_part};
+use super::workflow::{address, read, read_decided_part};
 use super::{Blocker, Task, TaskError, TaskState, Tasks, is_task};
 use crate::deciding::read_decided;
 use crate::handover::wait_until;
@@ -131,7 +131,8 @@ impl<H: Host> Tasks<H> {
     /// A task whose retention has ended has lost its result, and so counts as deleted.
     fn prerequisite(&self, id: &str) -> Option<Task> {
         let (fields, stale) = read_fields(&self.host, &address(id).ok().filter(|_| is_task(id))?)?;
-        Some(read_decided_part(&self.host, id, &fields, stale)).filter(|task| !task.is_expired())
+        let read = if self.host.planted(Mutant::ProvisionalInput) { read } else { read_decided_part };
+        Some(read(&self.host, id, &fields, stale)).filter(|task| !task.is_expired())
     }
 }
 

@@ -76,6 +76,7 @@ impl<H: Host> Tasks<H> {
             }
             attempt.input_lost |= source.is_none_or(|source| source.overruled || source.input_lost);
         }
+        attempt.input_lost &= !self.host.planted(Mutant::InputLossUnflagged);
         Some(attempt)
     }
 }
