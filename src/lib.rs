@@ -700,8 +700,8 @@ pub mod contract {
     /// The report on a network partition.
     pub mod partitions {
         pub use folkmoot_base::partitions::{
-            ConflictRef, ConflictWrite, Counted, Lost, Moved, ObservationSummary, OneWay, Partition, PartitionConflict,
-            Side,
+            ConflictRef, ConflictWrite, Counted, Finding, FindingKind, Findings, Lost, LostLease, Moved,
+            ObservationSummary, OneWay, OverruledField, Partition, PartitionConflict, Side,
         };
     }
 

@@ -143,7 +143,7 @@ fn saved_successes(deleted: &Document) -> impl Iterator<Item = Attempt> {
 }
 
 /// The write that stores or removes the record of an attempt, unless that changes nothing.
-fn write_for_attempt(replica: &Replica, mut record: Record, now: Now) -> Option<(Address, Write)> {
+fn write_for_attempt(replica: &Replica, record: Record, now: Now) -> Option<(Address, Write)> {
     let attempt = record.attempt.as_ref()?;
     let address = address_of(&record.name, &attempt.id)?;
     let Some(stored) = Record::read(replica, address.as_str()) else {
@@ -153,8 +153,7 @@ fn write_for_attempt(replica: &Replica, mut record: Record, now: Now) -> Option<
         let mut members = replica.members().present_entries();
         let node = members.find(|(_, member)| attempt.host.as_ref() == Some(&member.name)).map(|(node, _)| *node);
         let is_wanted = attempt.offline || attempt.provisional || may_be_partitioned(replica, node, now);
-        record.node = node.map(|node| node.to_string());
-        return is_wanted.then(|| (address, put(&record)));
+        return is_wanted.then(|| (address, put(&at_node(replica, node, record))));
     };
     if record.kinds.is_empty() {
         return Some((address, Write::Delete));
@@ -174,7 +173,13 @@ fn updated(stored: Record, mut record: Record) -> Record {
             attempt.lease_lost |= earlier.lease_lost;
         }
     }
-    Record { node: stored.node, from_ms: stored.from_ms, until_ms: stored.until_ms, ..record }
+    let Record { node, from_ms, until_ms, node_ahead_ms, .. } = stored;
+    Record { node, from_ms, until_ms, node_ahead_ms, ..record }
+}
+
+fn at_node(replica: &Replica, node: Option<NodeId>, record: Record) -> Record {
+    let node_ahead_ms = node.map_or(0, |node| replica.clock_reports().clock_ahead_ms(&node));
+    Record { node: node.map(|node| node.to_string()), node_ahead_ms, ..record }
 }
 
 /// False if no partition explains a lease that ends now, so that crashed workers leave no records in a healthy cluster.
@@ -244,13 +249,12 @@ fn write_for_lease(replica: &Replica, name: &str, lock: &Lock, now: Now) -> Opti
     let record = Record {
         name: name.to_owned(),
         kinds: [FindingKind::LostLease].into(),
-        node: node.map(|node| node.to_string()),
         from_ms: until_ms.saturating_sub(held.takeover_wait_us() / 1_000),
         until_ms,
         lease: Some(LostLease { holder: held.holder.clone(), token: lock.token }),
         ..Record::default()
     };
-    may_be_partitioned(replica, node, now).then(|| (address, put(&record)))
+    may_be_partitioned(replica, node, now).then(|| (address, put(&at_node(replica, node, record))))
 }
 
 /// The address for the record of a lease, unless it exists, or members of version 0.5 may run.

@@ -38,6 +38,8 @@ pub(super) struct Record {
     /// If a partition was the cause, that node had no quorum at some moment from this time until `until_ms`.
     pub from_ms: u64,
     pub until_ms: u64,
+    /// The time by which the clock of that node was ahead of the voters.
+    pub node_ahead_ms: u64,
     pub attempt: Option<Attempt>,
     /// The attempts that began without knowing how `attempt` would end, or the other way round.
     pub rivals: Vec<Attempt>,
@@ -50,12 +52,21 @@ impl Record {
     }
 
     fn belongs_to(&self, partition: &Partition) -> bool {
-        if self.until_ms < partition.from_ms || self.from_ms > partition.until_ms.saturating_add(TOLERANCE_MS) {
-            return false;
+        let overlaps = |from_ms: u64, until_ms: u64| {
+            until_ms >= partition.from_ms && from_ms <= partition.until_ms.saturating_add(TOLERANCE_MS)
+        };
+        let is_offline = self.attempt.as_ref().is_some_and(|attempt| attempt.offline);
+        let mut is_in_time = overlaps(self.from_ms, self.until_ms);
+        // If the clocks differ by more than the partition lasted, each side has an incomplete report by its own clock.
+        if !partition.complete && is_offline {
+            let is_silent = self.node.as_ref().is_some_and(|node| partition.silent.contains(node));
+            is_in_time |= is_silent && self.rivals.iter().filter_map(|it| it.started_ms).any(|ms| overlaps(ms, ms));
+        } else if !partition.complete {
+            let ahead = |ms: u64| ms.saturating_add(self.node_ahead_ms);
+            is_in_time |= overlaps(ahead(self.from_ms), ahead(self.until_ms));
         }
         // An offline attempt proves by itself that its node had no quorum.
-        let is_offline = self.attempt.as_ref().is_some_and(|attempt| attempt.offline);
-        is_offline || self.node.as_ref().is_none_or(|node| lacked_quorum(partition, node))
+        is_in_time && (is_offline || self.node.as_ref().is_none_or(|node| lacked_quorum(partition, node)))
     }
 
     fn add_to(&self, finding: &mut Finding) {
@@ -140,7 +151,7 @@ fn records_of<H: Host>(
     after: Option<&str>,
 ) -> impl Iterator<Item = (Arc<str>, Record)> {
     // The records of earlier partitions are not even decoded.
-    let earliest_ms = partition.from_ms.saturating_sub(CLOCK_ERROR_MS);
+    let earliest_ms = if partition.complete { partition.from_ms.saturating_sub(CLOCK_ERROR_MS) } else { 0 };
     let is_new_enough = move |_: &Replica, document: &Document| {
         document.cells_of(FIELD).flat_map(|cell| cell.live_entries()).any(|entry| entry.at.ms() >= earliest_ms)
     };

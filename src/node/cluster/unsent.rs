@@ -46,8 +46,17 @@ const LISTED_BYTES_MAX: usize = 2 << 20;
 /// Reading a store takes memory for its rows, for its state, and for the comparison.
 const MEMORY_PER_BYTE: usize = 3;
 /// A node writes these collections by itself, so it has unsent writes there even if nobody has used it.
-const BOOKKEEPING: [&str; 8] =
-    ["capacity", "conflicts", IDEMPOTENCY, "instances", "members", "partitions", REPEATS, "workers"];
+const BOOKKEEPING: [&str; 9] = [
+    "capacity",
+    "conflicts",
+    IDEMPOTENCY,
+    "instances",
+    "members",
+    "partition_findings",
+    "partitions",
+    REPEATS,
+    "workers",
+];
 
 /// What this node knows about the stores that it has set aside.
 #[derive(Debug, Default)]

@@ -5,6 +5,7 @@ pub mod deletions;
 pub mod embeddings;
 pub mod knowledge;
 pub mod overruled;
+pub mod partition_findings;
 pub mod partition_reports;
 pub mod policies;
 pub mod resolvers;

@@ -39,7 +39,7 @@ const WRITE: &str = "addService removeService registerInstance removeInstance he
 
 /// These operations need the role `read`, and a token that is not limited to collections.
 const CLUSTER: &str = "readCluster readLag readTrends listPeers readVoters listAlerts listAlertRules \
-    listPartitions readPartition listReplicas readReplica listCheckpoints readCheckpoint readAudit auditPatterns \
+    listPartitions listPartitionFindings readPartition listReplicas readReplica listCheckpoints readCheckpoint readAudit auditPatterns \
     listRollbackPoints listMemberTargets";
 
 /// These operations use no documents, or their handlers check the documents.
@@ -282,7 +282,8 @@ async fn only_admins_reach_system_collections() {
     let holder = server.holder(json!({ "name": "t", "role": "write" })).await;
     assert_out_of_reach(&holder, &format!("tokens/{}", holder.id)).await;
     let of_nodes = ["members", "schemas", "policies", "advisor", "replicas", "partitions", "conflicts"];
-    for name in of_nodes.into_iter().chain(["idempotency", "lock_fences", "mailboxes", "repeats"]) {
+    for name in of_nodes.into_iter().chain(["idempotency", "lock_fences", "mailboxes", "partition_findings", "repeats"])
+    {
         assert_out_of_reach(&holder, &format!("{name}/a")).await;
     }
 }
