@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use folkmoot_base::attempts::Details;
 use folkmoot_core::crdt::Value;
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::lock::RequestId;
@@ -197,8 +198,10 @@ impl<H: Host> Tasks<H> {
         if let Some(attempt) = attempt.as_ref().filter(|it| it.provisional || is_repeat(it, ended)) {
             return self.end_by_settlement(id, attempt, ended, None).await;
         }
+        // Without an entry, only the decided fields name the worker, and the decision may remove that name.
+        let worker = attempt.as_ref().map(|it| it.worker.clone()).or_else(|| self.decided(id).ok()?.worker);
         let refusal = match self.end_under_lease(id, token, ended).await {
-            Ok(task) => return self.record_end(task, token, ended).await,
+            Ok(task) => return self.record_end(task, worker, token, ended).await,
             Err(refusal) => refusal,
         };
         let is_late_success = is_not_holder(&refusal) && matches!(ended, Ended::Done { .. });
@@ -225,13 +228,16 @@ impl<H: Host> Tasks<H> {
     }
 
     /// Writes the entry for a report that the voters have decided.
-    async fn record_end(&self, task: Task, token: u64, ended: &Ended) -> Result<Task, TaskError> {
-        // The entry of the claim may not have arrived, and another worker may have claimed the task already.
-        let latest = task.attempt_id.as_deref().filter(|_| task.ended_under == Some(token) && !task.state.is_held());
-        let with_token = task.attempts.iter().find(|attempt| attempt.token == token);
-        let Some(attempt) = with_token.or_else(|| task.attempt_with(latest?)) else { return Ok(task) };
+    async fn record_end(
+        &self,
+        task: Task,
+        worker: Option<String>,
+        token: u64,
+        ended: &Ended,
+    ) -> Result<Task, TaskError> {
+        let Some(attempt) = ended_attempt(&task, worker, token, ended) else { return Ok(task) };
         // The report counts, so the worker must hear that even if this node takes no writes.
-        let recorded = self.record_settled(&task.id, Attempt { token, ..self.reported(attempt, ended) });
+        let recorded = self.record_settled(&task.id, Attempt { token, ..self.reported(&attempt, ended) });
         // The decided fields keep a success, but the next attempt overwrites any other outcome.
         if recorded.is_ok() && task.state != TaskState::Done {
             _ = self.host.wait_durable().await;
@@ -301,7 +307,7 @@ impl<H: Host> Tasks<H> {
                 let here = self.host.read_replica(own_name);
                 attempts.filter(|it| it.offline).max_by_key(|it| (it.host == here, it.outcome == Outcome::Running))
             }
-            Hold { token, .. } => attempts.find(|it| it.token == *token || it.details.first_token == Some(*token)),
+            Hold { token, .. } => attempts.rfind(|it| it.token == *token || it.details.first_token == Some(*token)),
         };
         let mut token = hold.token.max(attempt.as_ref().map_or(0, |attempt| attempt.token));
         if let Some(wanted) = &hold.attempt_id
@@ -355,6 +361,25 @@ impl<H: Host> Tasks<H> {
         let is_unknown_to_voters = attempt.provisional && is_not_holder(refusal);
         (self.may_go_without_voters(refusal) || is_unknown_to_voters) && self.goes_on_offline(id, attempt)
     }
+}
+
+/// The attempt that the voters have just ended under this token. `None` while the gate is closed.
+fn ended_attempt(task: &Task, worker: Option<String>, token: u64, ended: &Ended) -> Option<Attempt> {
+    // Another worker may have claimed the task already. And after an import, an old attempt can have the same token.
+    let with_token = task.attempts.iter().rfind(|attempt| attempt.token == token);
+    if with_token.is_some() || task.ended_under != Some(token) || task.state.is_held() {
+        return with_token.cloned();
+    }
+    // The entry of the claim may still be on its way, or a crash may have lost it.
+    let unlisted = Attempt {
+        id: task.attempt_id.clone()?,
+        number: task.attempt + u32::from(*ended == Ended::GivenBack),
+        round: task.round,
+        worker: worker.unwrap_or_default(),
+        details: Details { task_ms: task.created_ms, ..Details::default() },
+        ..Attempt::default()
+    };
+    Some(task.latest_attempt().cloned().unwrap_or(unlisted))
 }
 
 /// True if the entry has the worker's own word. An outcome that only follows from the decided fields has no time.

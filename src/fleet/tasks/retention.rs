@@ -130,7 +130,10 @@ async fn delete_with<H: Host>(tasks: &Tasks<H>, task: &Task, note: Option<(Addre
     for (document, note) in agents.into_iter().map(|agent| (agent, None)).chain([(address.clone(), note)]) {
         host.write_with(|replica| {
             let current = replica.view(address.as_str()).map(|view| Task::of(&task.id, &view.fields, Vec::new()));
-            let is_same = current.is_some_and(|it| (it.state, it.created_ms) == (task.state, task.created_ms));
+            // A report that has arrived during the decision must be settled first.
+            let is_same = current.is_some_and(|it| {
+                (it.state, it.created_ms, &it.attempts) == (task.state, task.created_ms, &task.attempts)
+            });
             if is_same { [(document, Write::Delete)].into_iter().chain(note).collect() } else { Vec::new() }
         })?;
     }
