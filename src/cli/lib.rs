@@ -11,6 +11,7 @@ mod advisor;
 mod agent;
 mod alerts;
 mod args;
+mod attempt;
 mod audit;
 mod bundle;
 mod ca;

@@ -40,7 +40,7 @@ pub struct IdempotencyKeyArg {
     pub idempotency_key: Option<IdempotencyKey>,
 }
 
-/// Identifies a lock, a VM or a task that the caller holds.
+/// Identifies a lock or a VM that the caller holds.
 #[derive(Debug, Args)]
 pub struct HoldArgs {
     #[arg(help = ID)]

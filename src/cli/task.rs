@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use folkmoot_client::{Client, Deadline, Problem, QueueClient};
+use clap::{Args, Subcommand, ValueEnum};
+use folkmoot_client::{Client, Deadline, Problem, ProblemKind, QueueClient};
 use folkmoot_contract::{
     AWAIT_ROUND_MS, AwaitedTasks, QueueClaim, QueueClaimRequest, QueueDiscarded, QueueRetried, QueueView, StallReports,
-    TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress, TaskResult,
+    TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskHold, TaskProgress, TaskResult,
 };
 use folkmoot_core::clock::Millis;
-use folkmoot_fleet::tasks::{Blocker, Retention, RetentionChange, Task, TaskSpec, TaskState};
+use folkmoot_fleet::tasks::{Blocker, QueueChange, Retention, Task, TaskSpec, TaskState};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::local::variable;
 use folkmoot_terminal::output::{Output, Table, brief, many};
 
+use crate::attempt::{self, AttemptArgs};
 use crate::lock::warn_of_writes;
-use crate::shared_args::{ClaimArgs, HoldArgs, Id, IdempotencyKeyArg, RemoteArgs, describe_id};
+use crate::shared_args::{ClaimArgs, Id, IdempotencyKeyArg, RemoteArgs, describe_id};
 use crate::{input, job, shared_args};
 
 /// The description of a new task.
@@ -39,11 +39,19 @@ pub struct TaskSpecArgs {
     /// Tasks that must be done first, separated by commas. The worker gets their results
     #[arg(long, value_name = "IDS", value_delimiter = ',')]
     after: Vec<String>,
+    /// Start and finish the task also without a quorum. It may then run on each side of a partition [default: as
+    /// `queue set --offline` says]
+    #[arg(long)]
+    offline: bool,
+    /// Let the task wait for a quorum, although its queue is offline
+    #[arg(long, conflicts_with = "offline")]
+    no_offline: bool,
 }
 
 impl TaskSpecArgs {
     fn of(self, queue: String) -> Result<TaskSpec, Error> {
-        let Self { payload, priority, max_attempts, backoff, delay, after } = self;
+        let Self { payload, priority, max_attempts, backoff, delay, after, offline, no_offline } = self;
+        let offline = (offline || no_offline).then_some(offline);
         let payload = input::value(&payload)?;
         Ok(TaskSpec {
             queue,
@@ -53,7 +61,7 @@ impl TaskSpecArgs {
             backoff_ms: backoff.0,
             delay_ms: delay.0,
             after,
-            offline: None,
+            offline,
         })
     }
 }
@@ -65,6 +73,7 @@ Examples:
   folkmoot task create --queue mail --payload '{\"to\":\"ada\"}'  # prints the id of the new task
   folkmoot task create t1 --queue mail                # with an id that you choose
   folkmoot task create t2 --after t1                  # blocked until t1 is done
+  folkmoot task create t3 --offline                   # goes on in a partition, where it may run twice
   folkmoot task claim t1 --worker ash --lease 30s     # prints the token; exit code 6: it is taken
   folkmoot task claim --queue mail --worker ash       # prints the id, the token and the payload
   folkmoot task progress t1 --token 5                 # the task is running
@@ -79,7 +88,8 @@ Examples:
   folkmoot task retry --queue mail                    # retries all its failed tasks
   folkmoot task discard --queue mail                  # deletes them instead
 
-Without a quorum, no worker can claim a task, and the exit code is 7.
+Without a quorum, the node saves the reports of `complete`, `fail` and `give-back`, which count after
+the heal. Workers can claim and renew only offline tasks then. For other tasks, the exit code is 7.
 `folkmoot queue work` claims tasks, runs a command for each, and reports the results.")]
 #[command(mut_subcommands = describe_id("ID", "The task's id"))]
 pub enum TaskCommand {
@@ -99,6 +109,8 @@ pub enum TaskCommand {
     ///
     /// With --queue, it prints the task's id, the token and the payload. If the queue has no task to hand out, or the
     /// worker is drained, it prints nothing and exits with 4.
+    ///
+    /// After 10 s without a quorum, the node hands out offline tasks by itself, with the token 0.
     Claim {
         /// The task's id
         #[arg(required_unless_present = "queue", conflicts_with_all = ["queue", "wait"])]
@@ -113,23 +125,26 @@ pub enum TaskCommand {
         wait: Millis,
     },
     /// Renew the lease, and show whether the task has to be cancelled
-    Renew(HoldArgs),
+    Renew(AttemptArgs),
     /// Report that the worker has started the task, or how far it has come
     Progress {
         /// The task's id
         id: String,
         /// The progress, as any JSON value. Without it, the command reports the start of the task
-        #[arg(value_name = "JSON", required_unless_present = "token")]
+        #[arg(value_name = "JSON", required_unless_present_any = ["token", "attempt_id"])]
         progress: Option<String>,
-        /// The token of the claim. With it, a quorum refuses the report if the worker has lost the task [default:
+        /// The token of the claim. With it, the node refuses the report if the worker has lost the task [default:
         /// the token of the surrounding `queue work`]
         #[arg(long)]
         token: Option<u64>,
+        /// The id of the attempt, in place of the token
+        #[arg(long, value_name = "ID")]
+        attempt_id: Option<String>,
     },
     /// Report that the task is done
     Complete {
         #[command(flatten)]
-        held: HoldArgs,
+        held: AttemptArgs,
         /// The result of the work
         #[arg(long, value_name = "JSON", default_value = "null")]
         result: String,
@@ -137,7 +152,7 @@ pub enum TaskCommand {
     /// Report that the attempt failed
     Fail {
         #[command(flatten)]
-        held: HoldArgs,
+        held: AttemptArgs,
         /// The reason why the attempt failed
         #[arg(long, value_name = "TEXT")]
         error: String,
@@ -148,7 +163,7 @@ pub enum TaskCommand {
     /// Give the task back, as if nobody had claimed it
     GiveBack {
         #[command(flatten)]
-        held: HoldArgs,
+        held: AttemptArgs,
         /// Report that the worker stopped because somebody asked to cancel the task
         #[arg(long)]
         cancelled: bool,
@@ -176,12 +191,14 @@ pub enum TaskCommand {
         #[arg(long, visible_alias = "yes")]
         force: bool,
     },
-    /// Show a task
+    /// Show a task and its attempts
+    ///
+    /// The task goes to stdout as JSON, and a table of its attempts goes to stderr.
     Show {
         /// The task's id
         id: String,
         /// Wait up to this long until the task has finished. The exit code is 0 if it is done, 11 if it has failed or
-        /// is cancelled, and 10 if the time has run out
+        /// is cancelled, and 10 if the time has run out. Without a quorum, the provisional outcome of an offline task counts
         #[arg(long, value_name = "DURATION")]
         wait: Option<Millis>,
     },
@@ -200,7 +217,7 @@ pub enum TaskCommand {
 pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let tasks = client.tasks();
-    let tell = |task: Task| output.either(&task, || format!("task {} is {}", task.id, task.state));
+    let tell = |task: Task| output.either(&task, || format!("task {} is {}", task.id, state(&task)));
     match command {
         TaskCommand::Create { id: None, queue, spec, key } => push(client, queue, spec, key, output).await,
         TaskCommand::Create { id: Some(id), queue, spec, key } => {
@@ -217,39 +234,32 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
                     output.say(format!("for the next task of a queue, run `folkmoot task claim --queue {id}`"));
                 }
             })?;
-            warn_of_writes(claim.writes_may_be_missing, output);
+            warn_of_claim(&claim, output);
             output.say(format!("{} has task {id} for {lease}, with this token", request.worker));
             output.either(&claim, || claim.token.to_string())
         }
-        TaskCommand::Renew(HoldArgs { id, token }) => output.answer(tasks.renew(&id, token).await?, |renewed| {
-            let cancel = if renewed.cancel { "; stop, because the task has to be cancelled" } else { "" };
-            format!("renewed for {} ms{cancel}", renewed.expires_in_ms)
-        }),
-        TaskCommand::Progress { id, progress: None, token } => tell(tasks.start(&id, token.unwrap_or_default()).await?),
-        TaskCommand::Progress { id, progress: Some(progress), token } => {
-            let inherited = variable(job::TASK_FENCING_TOKEN).filter(|_| variable(job::TASK).as_ref() == Some(&id));
-            let inherited = inherited.filter(|_| token.is_none()).and_then(|token| token.parse().ok());
-            let request =
-                TaskProgress { attempt_id: None, token: token.or(inherited), progress: input::value(&progress)? };
-            match tasks.progress(&id, &request).await {
-                // A script with `set -e` must not fail its task because the voters were away for a moment.
-                Err(error) if inherited.is_some() && error.is_temporary() => {
-                    output.say(format!("warning: dropped a progress report: {error}"));
-                    Ok(())
-                }
-                receipt => output.either(&receipt?, || format!("task {id} is at {progress}")),
-            }
+        TaskCommand::Renew(held) => renew(&client, held, output).await,
+        TaskCommand::Progress { id, progress: None, token, attempt_id } => {
+            let (id, hold) = AttemptArgs { id, token, attempt_id }.into_parts();
+            tell(tasks.start_attempt(&id, &hold).await?)
         }
-        TaskCommand::Complete { held: HoldArgs { id, token }, result } => tell(
-            tasks
-                .complete(&id, &TaskResult { attempt_id: None, token: Some(token), result: input::value(&result)? })
-                .await?,
-        ),
-        TaskCommand::Fail { held: HoldArgs { id, token }, error, no_retry } => {
-            tell(tasks.fail(&id, &TaskFailure { attempt_id: None, token: Some(token), error, retry: !no_retry }).await?)
+        TaskCommand::Progress { id, progress: Some(progress), token, attempt_id } => {
+            report_progress(&client, AttemptArgs { id, token, attempt_id }, &progress, output).await
         }
-        TaskCommand::GiveBack { held: HoldArgs { id, token }, cancelled } => {
-            tell(tasks.give_back(&id, &TaskGivenBack { attempt_id: None, token: Some(token), cancelled }).await?)
+        TaskCommand::Complete { held, result } => {
+            let (id, TaskHold { token, attempt_id }) = held.into_parts();
+            reported(
+                &tasks.complete(&id, &TaskResult { token, attempt_id, result: input::value(&result)? }).await?,
+                output,
+            )
+        }
+        TaskCommand::Fail { held, error, no_retry } => {
+            let (id, TaskHold { token, attempt_id }) = held.into_parts();
+            reported(&tasks.fail(&id, &TaskFailure { token, attempt_id, error, retry: !no_retry }).await?, output)
+        }
+        TaskCommand::GiveBack { held, cancelled } => {
+            let (id, TaskHold { token, attempt_id }) = held.into_parts();
+            reported(&tasks.give_back(&id, &TaskGivenBack { token, attempt_id, cancelled }).await?, output)
         }
         TaskCommand::Cancel(Id { id }) => output.answer(tasks.cancel(&id).await?, |task| match task.state {
             TaskState::Cancelled => format!("task {id} is cancelled"),
@@ -265,16 +275,79 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
         TaskCommand::Discard { queue, force } => discard_failed(client.queues(), &queue, force, output).await,
         TaskCommand::Show { id, wait: Some(wait) } => {
             let task = finished(&client, &id, wait, output).await?;
-            output.pretty(&task)?;
+            show(&task, output)?;
             outcome(&task)
         }
-        TaskCommand::Show { id, wait: None } => output.pretty(&tasks.get(&id).await?),
+        TaskCommand::Show { id, wait: None } => show(&tasks.get(&id).await?, output),
         TaskCommand::Ls { queue, state } => {
             let page = async |after| tasks.list(queue.clone(), state.clone(), after).await;
             let table = Table::new(["ID", "QUEUE", "STATE", "ATTEMPT", "WORKER", "ERROR", "NOTE"]).wrap(&[5]);
             output.list(table.if_empty("no tasks"), page, |task| !task.stale.is_empty(), cells).await
         }
     }
+}
+
+fn warn_of_claim(claim: &TaskClaim, output: Output) {
+    warn_of_writes(claim.writes_may_be_missing, output);
+    if claim.token == 0 {
+        let id = &claim.task.id;
+        output.say(format!("no quorum: the claim is provisional, so task {id} may run on the other side too"));
+    }
+}
+
+async fn renew(client: &Client, held: AttemptArgs, output: Output) -> Result<(), Error> {
+    let given = held.token;
+    let (id, hold) = held.into_parts();
+    let renewed = client.tasks().renew_attempt(&id, &hold).await?;
+    if renewed.provisional {
+        output.say(format!("no quorum: the renewal is provisional, so task {id} may run on the other side too"));
+    } else if given.is_some_and(|given| given != renewed.token) {
+        output.say(format!("the voters have given this attempt the token {}", renewed.token));
+    }
+    let cancel = if renewed.cancel { "; stop, because the task has to be cancelled" } else { "" };
+    output.either(&renewed, || format!("renewed for {} ms{cancel}", renewed.expires_in_ms))
+}
+
+async fn report_progress(client: &Client, held: AttemptArgs, progress: &str, output: Output) -> Result<(), Error> {
+    let is_named = held.token.is_some() || held.attempt_id.is_some();
+    let (id, named) = held.into_parts();
+    let hold = if is_named { Some(named) } else { attempt::inherited(&id) };
+    let (token, attempt_id) = hold.map_or((None, None), |hold| (hold.token, hold.attempt_id));
+    let request = TaskProgress { token, attempt_id, progress: input::value(progress)? };
+    match client.tasks().progress(&id, &request).await {
+        // A script with `set -e` must not fail its task because the voters were away for a moment.
+        Err(error) if !is_named && token.is_some() && error.is_temporary() => {
+            output.say(format!("warning: dropped a progress report: {error}"));
+            Ok(())
+        }
+        receipt => output.either(&receipt?, || format!("task {id} is at {progress}")),
+    }
+}
+
+/// Prints the answer to the report that ends an attempt.
+fn reported(task: &Task, output: Output) -> Result<(), Error> {
+    if task.provisional {
+        output.say(attempt::saved_report(task));
+    }
+    output.either(task, || format!("task {} is {}", task.id, state(task)))
+}
+
+fn state(task: &Task) -> String {
+    match provisional_note(task) {
+        Some(note) => format!("{} ({note})", task.state),
+        None => task.state.to_string(),
+    }
+}
+
+/// An ordinary task keeps its state until the voters have settled its report.
+fn provisional_note(task: &Task) -> Option<&'static str> {
+    task.provisional.then_some(if task.offline { "provisional" } else { "with a provisional report" })
+}
+
+fn show(task: &Task, output: Output) -> Result<(), Error> {
+    output.pretty(task)?;
+    attempt::explain(task, output);
+    Ok(())
 }
 
 async fn finished(client: &Client, id: &str, wait: Millis, output: Output) -> Result<Task, Error> {
@@ -336,7 +409,7 @@ fn cells(task: &Task) -> [String; 7] {
     let [worker, error] = [&task.worker, &task.error].map(|text| text.as_deref().unwrap_or_default());
     let note = match task.blocked_by.as_slice() {
         _ if task.cancel && !task.state.is_finished() => "being cancelled".to_owned(),
-        [] => shared_args::lease(task.lease).to_owned(),
+        [] => provisional_note(task).unwrap_or(shared_args::lease(task.lease)).to_owned(),
         blockers => format!("blocked by {}", Blocker::summary(blockers)),
     };
     [&task.id, &task.queue, state, &attempt, worker, &brief(error), &note].map(str::to_owned)
@@ -360,31 +433,42 @@ Examples:
   folkmoot queue ls
   folkmoot queue ls mail
   folkmoot queue set mail --retention 1h --failed-retention 30d
+  folkmoot queue set west --offline on   # its new tasks go on in a partition
 
 To add, claim and retry the tasks of a queue, see `folkmoot task --help`.")]
 pub enum QueueCommand {
     Work(job::WorkArgs),
-    /// List the queues, with their tasks and their retention
+    /// List the queues, with their tasks and their settings
     Ls {
         /// Show only how many tasks of this queue are in each state
         queue: Option<String>,
     },
-    /// Set how long a queue keeps finished tasks
+    /// Set how long a queue keeps finished tasks, and whether its tasks go on without a quorum
     ///
-    /// This also applies to tasks that have already finished.
+    /// The retention also applies to tasks that have already finished, and --offline only to new tasks.
     Set {
         /// The queue's name
         queue: String,
         /// Delete done and cancelled tasks after this time. A new queue has 1d
-        #[arg(long, value_name = "DURATION", required_unless_present = "failed_retention")]
+        #[arg(long, value_name = "DURATION", required_unless_present_any = ["failed_retention", "offline"])]
         retention: Option<Millis>,
         /// Delete failed tasks after this time. A new queue has 7d
         #[arg(long, value_name = "DURATION")]
         failed_retention: Option<Millis>,
+        /// Whether new tasks are started and finished also without a quorum. They may then run on each side of a
+        /// partition. A new queue has off
+        #[arg(long)]
+        offline: Option<Switch>,
         /// Do not ask if a shorter time applies to several finished tasks
         #[arg(long)]
         force: bool,
     },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Switch {
+    On,
+    Off,
 }
 
 pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output: Output) -> Result<(), Error> {
@@ -392,24 +476,25 @@ pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output
     let queues = client.queues();
     match command {
         QueueCommand::Work(args) => job::work(args, &api, &client, output).await,
-        QueueCommand::Ls { queue: Some(id) } => output.answer(queues.get(&id).await?, counts),
-        QueueCommand::Set { queue, retention, failed_retention, force } => {
+        QueueCommand::Ls { queue: Some(id) } => output.answer(queues.get(&id).await?, |queue| {
+            format!("{}{}", counts(queue), if queue.offline { "; new tasks are offline tasks" } else { "" })
+        }),
+        QueueCommand::Set { queue, retention, failed_retention, offline, force } => {
             let [retention_ms, failed_retention_ms] = [retention, failed_retention].map(|time| Some(time?.0));
-            let change = RetentionChange { retention_ms, failed_retention_ms };
+            let change = QueueChange { retention_ms, failed_retention_ms, offline: offline.map(|it| it == Switch::On) };
             if !force {
                 confirm_retention(&queues.get(&queue).await?, &change, output)?;
             }
-            queues.set_retention(&queue, &change).await?;
-            output.answer(queues.get(&queue).await?, |now| {
-                let [done, failed] = retentions(now.retention);
-                format!("queue {queue} keeps done and cancelled tasks for {done}, and failed tasks for {failed}")
-            })
+            queues.set(&queue, &change).await?;
+            output.answer(queues.get(&queue).await?, |now| changed_settings(now, &change))
         }
         QueueCommand::Ls { queue: None } => {
             let queues = queues.list().await?;
-            let table = Table::new(["QUEUE", "TASKS", "RETENTION"]).wrap(&[1]).if_empty("no queue has a task");
+            let table =
+                Table::new(["QUEUE", "TASKS", "RETENTION", "OFFLINE"]).wrap(&[1]).if_empty("no queue has a task");
             output.rows(table, &queues.items, |queue| {
-                [queue.queue.clone(), counts(queue), retentions(queue.retention).join(", failed ")]
+                let offline = if queue.offline { "on" } else { "off" };
+                [queue.queue.clone(), counts(queue), retentions(queue.retention).join(", failed "), offline.to_owned()]
             })?;
             output.say_if_stale(queues.stale);
             Ok(())
@@ -437,16 +522,24 @@ async fn claim_next(
 ) -> Result<(), Error> {
     let ClaimArgs { worker, lease } = claim;
     let request = QueueClaimRequest { worker, lease_ms: lease.0, wait_ms: 0, host: None };
-    let ask = async |wait_ms| client.queues().claim(&queue, &QueueClaimRequest { wait_ms, ..request.clone() }).await;
+    let end = crate::wait::deadline(wait);
+    let ask =
+        async |wait_ms| match client.queues().claim(&queue, &QueueClaimRequest { wait_ms, ..request.clone() }).await {
+            // The quorum has only just gone. A task that was claimed anyway returns after its lease, and holds up no other.
+            Err(error) if error.kind() == Some(ProblemKind::Undecided) && !end.has_passed() => {
+                Ok(QueueClaim::Nothing { task: (), drained: None })
+            }
+            answer => answer,
+        };
     let is_final = |answer: &QueueClaim| !matches!(answer, QueueClaim::Nothing { drained: None, .. });
-    let claim = match crate::wait::in_rounds(crate::wait::deadline(wait), output, ask, is_final).await? {
+    let claim = match crate::wait::in_rounds(end, output, ask, is_final).await? {
         QueueClaim::Claimed(claim) => claim,
         QueueClaim::Nothing { drained, .. } => {
             let reason = drained.unwrap_or_else(|| format!("queue {queue} has no task to hand out"));
             return Err(Error::Nothing(reason));
         }
     };
-    warn_of_writes(claim.writes_may_be_missing, output);
+    warn_of_claim(&claim, output);
     output.either(&claim, || format!("{}\t{}\t{}", claim.task.id, claim.token, claim.task.payload))
 }
 
@@ -483,7 +576,7 @@ async fn discard_failed(queues: QueueClient<'_>, queue: &str, force: bool, outpu
 }
 
 /// Asks if a shorter retention applies to several finished tasks. Only the voters know how old these are.
-fn confirm_retention(queue: &QueueView, change: &RetentionChange, output: Output) -> Result<(), Error> {
+fn confirm_retention(queue: &QueueView, change: &QueueChange, output: Output) -> Result<(), Error> {
     let is_shortened = |state: TaskState| match state {
         TaskState::Done | TaskState::Cancelled => {
             change.retention_ms.is_some_and(|ms| ms < queue.retention.retention_ms)
@@ -497,6 +590,22 @@ fn confirm_retention(queue: &QueueView, change: &RetentionChange, output: Output
     }
     let plan = format!("this would delete {count} finished tasks sooner, and at once if they are old enough");
     crate::deletion::confirm(&plan, "To shorten the retention, add --force", output)
+}
+
+/// Describes the settings that `change` names, as they are now.
+fn changed_settings(now: &QueueView, change: &QueueChange) -> String {
+    let mut clauses = Vec::new();
+    if change.retention_ms.is_some() || change.failed_retention_ms.is_some() {
+        let [done, failed] = retentions(now.retention);
+        clauses.push(format!("keeps done and cancelled tasks for {done}, and failed tasks for {failed}"));
+    }
+    if change.offline.is_some() {
+        clauses.push(format!(
+            "lets new tasks {}",
+            if now.offline { "go on without a quorum" } else { "wait for a quorum" }
+        ));
+    }
+    format!("queue {} {}", now.queue, clauses.join(". It "))
 }
 
 /// Formats the retention of done tasks and of failed tasks, each in the largest unit that is exact.

@@ -10,7 +10,7 @@ use folkmoot_contract::boot_clock::boot_time;
 
 use super::retry::{locked, merged};
 use super::rotation::{PROBE_TIMEOUT, Rotation, Verdict};
-use super::{Client, Error, Session};
+use super::{Client, Error, Route, Session};
 
 /// The time limit of one decision. A node waits 5 s for the voters, and then answers with an error.
 pub const DECISION_TIME: Duration = Duration::from_secs(6);
@@ -92,8 +92,7 @@ impl Failover {
     /// release through the result, which passes your writes to the next holder.
     #[must_use]
     pub fn with_grant_from(&self, api: &str, clock: &str) -> Self {
-        let mut nodes = 0..self.client.rotation.len();
-        let node = nodes.find(|node| self.client.connection.api(*node) == api).unwrap_or_else(|| self.client.node());
+        let node = self.node_at(api);
         if let Some(session) = &self.session {
             locked(&session.nodes.session_clock).advance(None, Some(clock));
         }
@@ -101,6 +100,12 @@ impl Failover {
             follower.choose(node);
         }
         Self { turn: Some(Arc::new(Turn { gaps: self.gaps(), node, warns: false.into() })), ..self.clone() }
+    }
+
+    /// The index of the node with this address.
+    pub(super) fn node_at(&self, api: &str) -> usize {
+        let mut nodes = 0..self.client.rotation.len();
+        nodes.find(|node| self.client.connection.api(*node) == api).unwrap_or_else(|| self.client.node())
     }
 
     /// Rises whenever a release may no longer cover all writes. Without a session, it covers those at its own node.
@@ -148,6 +153,14 @@ impl Failover {
         self.in_turn(self.client.rotation.len(), |client| (limit, ask(client))).await
     }
 
+    /// Like [`Failover::each`], for a request about a task. If no node has a quorum, one may answer provisionally.
+    pub async fn or_provisional<T, F>(&self, route: Route, ask: impl Fn(Client) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        self.client.or_provisional(route, |client| ask(client.with_clock(self.clock(client.node())))).await
+    }
+
     /// Like [`Failover::each`], for a request that a node answers without waiting, while the caller has a deadline.
     pub async fn within<T, F>(&self, deadline: Deadline, ask: impl Fn(Client) -> F) -> Result<T, Error>
     where
@@ -187,8 +200,16 @@ impl Failover {
     where
         F: Future<Output = Result<T, Error>>,
     {
+        self.repeat(end, || self.each(limit, &ask)).await
+    }
+
+    /// Repeats `ask` after temporary errors, until [`boot_time`] reaches `end`.
+    pub async fn repeat<T, F>(&self, end: Duration, ask: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
         loop {
-            match self.each(limit, &ask).await {
+            match ask().await {
                 Err(error) if error.is_temporary() && boot_time() < end => self.pause().await,
                 answer => return answer,
             }

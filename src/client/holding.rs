@@ -10,28 +10,32 @@ use folkmoot_contract::boot_clock::{boot_time, sleep_until};
 use tokio::sync::watch;
 
 use super::failover::DECISION_TIME;
-use super::{Client, Error, Failover};
+use super::{Client, Error, Failover, HeldTask};
 
 /// The only node of a client gets at least this time for a renewal, because its disk may be slow.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_secs(2);
 
-/// Says whether a lease belongs to a lock, a task or a VM.
+/// Says whether a lease belongs to a lock or a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Leased {
     /// The lease of a lock.
     Lock,
-    /// The claim of a task.
-    Task,
     /// The right to run a VM.
     Vm,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Kind<'n> {
+    Granted(Leased),
+    Task(&'n HeldTask),
 }
 
 /// A lock, a task or a VM that you hold. Its [keeper](Holding::keeper) renews the lease through any node.
 #[derive(Debug)]
 pub struct Holding<'n> {
     nodes: &'n Failover,
-    kind: Leased,
+    kind: Kind<'n>,
     grant: Grant<Duration>,
     lease: Duration,
     is_cancelled: watch::Sender<bool>,
@@ -42,6 +46,15 @@ pub struct Holding<'n> {
 impl<'n> Holding<'n> {
     /// `asked` is the [`boot_time`] just before the request that got the token.
     pub fn new(nodes: &'n Failover, kind: Leased, name: &str, token: u64, asked: Duration, lease: Duration) -> Self {
+        Self::of(nodes, Kind::Granted(kind), name, token, asked, lease)
+    }
+
+    /// Like [`Holding::new`], for the claim of a task.
+    pub fn of_task(task: &'n HeldTask, asked: Duration, lease: Duration) -> Self {
+        Self::of(&task.nodes, Kind::Task(task), &task.id, task.token(), asked, lease)
+    }
+
+    fn of(nodes: &'n Failover, kind: Kind<'n>, name: &str, token: u64, asked: Duration, lease: Duration) -> Self {
         let grant = Grant::new(name, "", token, asked + lease);
         Self { nodes, kind, grant, lease, is_cancelled: watch::Sender::new(false), failover: watch::Sender::default() }
     }
@@ -59,7 +72,10 @@ impl<'n> Holding<'n> {
 
     /// The fencing token of the grant.
     pub fn token(&self) -> u64 {
-        self.grant.token
+        match self.kind {
+            Kind::Granted(_) => self.grant.token,
+            Kind::Task(task) => task.token(),
+        }
     }
 
     /// The length of the lease.
@@ -71,7 +87,11 @@ impl<'n> Holding<'n> {
     /// waited for the grant, the client does not know when the lease began.
     pub async fn refresh(&mut self) -> Result<(), Error> {
         if self.grant.expires.saturating_sub(boot_time()) < self.lease - self.lease / 10 {
-            let renewal = self.nodes.each(DECISION_TIME, |client| self.renew_at(client)).await;
+            let renew = |client| self.renew_at(client);
+            let renewal = match self.offline_task() {
+                Some(task) => task.send(Duration::MAX, renew).await,
+                None => self.nodes.each(DECISION_TIME, renew).await,
+            };
             self.grant.expires = renewal?;
         }
         Ok(())
@@ -111,18 +131,25 @@ impl<'n> Holding<'n> {
         let _ = self.is_cancelled.subscribe().wait_for(|is_cancelled| *is_cancelled).await;
     }
 
+    fn offline_task(&self) -> Option<&HeldTask> {
+        match self.kind {
+            Kind::Task(task) if task.is_offline() => Some(task),
+            _ => None,
+        }
+    }
+
     /// Returns the new end of the lease.
     async fn renew_at(&self, client: Client) -> Result<Duration, Error> {
         let asked = boot_time();
         let Grant { name, token, .. } = &self.grant;
         match self.kind {
-            Leased::Lock => drop(client.locks().renew(name, *token).await?),
-            Leased::Vm => {
+            Kind::Granted(Leased::Lock) => drop(client.locks().renew(name, *token).await?),
+            Kind::Granted(Leased::Vm) => {
                 let renewal = VmRenewal { token: *token, failover: *self.failover.borrow() };
                 self.failover.send_replace(client.vms().renew_following(name, &renewal).await?.failover);
             }
-            Leased::Task => {
-                if client.tasks().renew(name, *token).await?.cancel {
+            Kind::Task(task) => {
+                if task.renew_at(client).await? {
                     self.is_cancelled.send_replace(true);
                 }
             }
@@ -146,12 +173,19 @@ impl Renewer for &Holding<'_> {
         // The keeper has about half of the lease for all attempts. A node that hangs must leave time for the next node.
         // With one node, a new connection gets through sooner after a cut than the retransmissions of the old one.
         let limit = if self.nodes.has_several_nodes() { self.lease / 5 } else { ATTEMPT_TIME_MIN.max(self.lease / 5) };
-        let renewal = self.nodes.once(limit.min(DECISION_TIME), |client| self.renew_at(client)).await;
-        Ok(renewal?)
+        let limit = limit.min(DECISION_TIME);
+        let renew = |client| self.renew_at(client);
+        let Some(task) = self.offline_task() else { return Ok(self.nodes.once(limit, renew).await?) };
+        task.send(limit, renew).await.map_err(|error| match error.status() {
+            // No timeout stops this work, so a task that was deleted, or a token that was revoked, must do it.
+            Some(401 | 403 | 404) => NotRenewed::Refused(LockError::Invalid(error.cause())),
+            _ => error.into(),
+        })
     }
 
+    /// An offline task may run on each side of a partition, so only the word of a node stops its worker.
     fn is_lasting(&self) -> bool {
-        *self.failover.borrow() == FailoverMode::Manual
+        self.offline_task().is_some() || *self.failover.borrow() == FailoverMode::Manual
     }
 }
 

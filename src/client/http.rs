@@ -6,7 +6,9 @@ use std::time::Duration;
 use folkmoot_contract::base::address::has_dot_segment;
 use folkmoot_contract::base::edit::Edit;
 use folkmoot_contract::base::json::to_json;
-use folkmoot_contract::{ClientString, IdempotencyKey, LOCK_HEADER, Op, ProblemKind, WAIT_MS_MAX, WARNING_HEADER};
+use folkmoot_contract::{
+    ClientString, IdempotencyKey, LOCK_HEADER, Op, PROVISIONAL, ProblemKind, WAIT_MS_MAX, WARNING_HEADER,
+};
 use futures_util::future::BoxFuture;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
@@ -64,6 +66,7 @@ pub struct Client {
     pub(super) acknowledged: Arc<Acknowledged>,
     idempotency_key: Option<IdempotencyKey>,
     wait_id: Option<String>,
+    allows_provisional: bool,
     /// The clock for requests whose options have none.
     clock: Option<String>,
     /// What the client has read. See [`Client::with_ordered_reads`].
@@ -194,6 +197,11 @@ impl Client {
         Self { wait_id: Some(id.to_owned()), ..self.clone() }
     }
 
+    /// Returns a client whose requests about tasks a node may answer without a quorum.
+    pub(super) fn allowing_provisional(self) -> Self {
+        Self { allows_provisional: true, ..self }
+    }
+
     /// Returns a client for the requests of a holder whose writes `clock` covers.
     pub(super) fn with_clock(&self, clock: Option<String>) -> Self {
         Self { clock, ..self.clone() }
@@ -231,6 +239,7 @@ impl Client {
             acknowledged: Arc::default(),
             idempotency_key: None,
             wait_id: None,
+            allows_provisional: false,
             clock: None,
             seen: None,
             rate_wait,
@@ -440,6 +449,9 @@ impl Client {
         }
         if let Some(id) = &self.wait_id {
             request = request.header("folkmoot-wait", id);
+        }
+        if self.allows_provisional {
+            request = request.header(PROVISIONAL.0, PROVISIONAL.1);
         }
         if let Some(tag) = &options.if_match {
             request = request.header("if-match", tag);

@@ -1,4 +1,4 @@
-//! The requests behind the guards of locks and tasks. Each goes to any node that reaches a quorum.
+//! The requests behind the guards of locks and tasks. Each goes to any node that can answer it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,18 +6,15 @@ use std::time::Duration;
 use folkmoot_contract::base::keeper::{NotRenewed, Renewer};
 use folkmoot_contract::base::lock::FencingToken;
 use folkmoot_contract::boot_clock::boot_time;
-use folkmoot_contract::{
-    LockGrant, LockRequest, ProblemKind, QueueClaim, QueueClaimRequest, TaskFailure, TaskGivenBack, TaskProgress,
-    TaskResult,
-};
-use folkmoot_handles::backend::{self, ClaimedTask, End, Grant, NextTask, Reply};
+use folkmoot_contract::{LockGrant, LockRequest, ProblemKind, QueueClaim, QueueClaimRequest};
+use folkmoot_handles::backend::{self, ClaimedTask, End, Grant, NextTask, Renewal, Reply};
 use folkmoot_handles::background::Caller;
 use folkmoot_handles::{LockOptions, WorkOptions};
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
 use super::address::segment;
-use super::{Client, DECISION_TIME, Deadline, Error, Failover, Holding, Leased};
+use super::{Client, DECISION_TIME, Deadline, Error, Failover, HeldTask, Holding, Leased, Route};
 
 impl Failover {
     pub(super) async fn acquire(&self, name: &str, options: &LockOptions, caller: Caller) -> Result<Grant, Error> {
@@ -43,14 +40,10 @@ impl Failover {
             };
             match self.waiting(end, ask).await {
                 Ok((grant, api)) => {
-                    let lease = RemoteLease {
-                        nodes: self.with_grant_from(&api, &grant.clock),
-                        kind: Leased::Lock,
-                        name: name.to_owned(),
-                        token: grant.token,
-                        length: options.lease,
-                        writes_may_be_missing: grant.writes_may_be_missing,
-                    };
+                    let nodes = self.with_grant_from(&api, &grant.clock);
+                    let held = Held::Lock { nodes, name: name.to_owned(), token: grant.token };
+                    let lease =
+                        RemoteLease { held, length: options.lease, writes_may_be_missing: grant.writes_may_be_missing };
                     return lease.into_grant(asked, grant.mark).await;
                 }
                 Err(error) if caller.has_left() || end.has_passed() => return Err(error),
@@ -85,18 +78,12 @@ impl Failover {
             let claimed = client.queues().claim_unless(queue, request, caller.clone().left()).await?;
             Ok((claimed, client.api().to_owned()))
         };
-        let (claim, api) = match self.each(wait + DECISION_TIME, ask).await? {
+        let (claim, api) = match self.or_provisional(Route::within(wait + DECISION_TIME), ask).await? {
             (QueueClaim::Claimed(claim), api) => (*claim, api),
             (QueueClaim::Nothing { drained, .. }, _) => return Ok(drained.map_or(NextTask::Nothing, NextTask::Drained)),
         };
-        let lease = RemoteLease {
-            nodes: self.with_grant_from(&api, &claim.clock),
-            kind: Leased::Task,
-            name: claim.task.id.clone(),
-            token: claim.token,
-            length: options.lease,
-            writes_may_be_missing: claim.writes_may_be_missing,
-        };
+        let held = Held::Task(HeldTask::new(self, &api, &claim));
+        let lease = RemoteLease { held, length: options.lease, writes_may_be_missing: claim.writes_may_be_missing };
         Ok(match lease.into_grant(asked, None).await {
             Ok(grant) => NextTask::Claimed(Box::new(ClaimedTask { task: claim.task, results: claim.results, grant })),
             // The grant has come too late, and the task has moved on.
@@ -108,18 +95,23 @@ impl Failover {
 
 #[derive(Debug)]
 struct RemoteLease {
-    nodes: Failover,
-    kind: Leased,
-    /// The name of the lock, or the id of the task.
-    name: String,
-    token: u64,
+    held: Held,
     length: Duration,
     writes_may_be_missing: bool,
 }
 
+#[derive(Debug)]
+enum Held {
+    Lock { nodes: Failover, name: String, token: u64 },
+    Task(HeldTask),
+}
+
 impl RemoteLease {
     fn holding(&self, asked: Duration) -> Holding<'_> {
-        Holding::new(&self.nodes, self.kind, &self.name, self.token, asked, self.length)
+        match &self.held {
+            Held::Lock { nodes, name, token } => Holding::new(nodes, Leased::Lock, name, *token, asked, self.length),
+            Held::Task(task) => Holding::of_task(task, asked, self.length),
+        }
     }
 
     /// If the request has waited since the time `asked`, only a renewal tells when the lease ends.
@@ -130,61 +122,69 @@ impl RemoteLease {
             return Err(error);
         }
         let expires = holding.keeper().ends_at();
-        let token = FencingToken::new(self.token);
+        let token = FencingToken::new(holding.token());
         Ok(Grant { token, expires, writes_may_be_missing: self.writes_may_be_missing, mark, leased: Arc::new(self) })
-    }
-
-    async fn end_at(&self, client: Client, end: End) -> Result<(), Error> {
-        let Self { name, token, .. } = self;
-        let token = *token;
-        let locks = client.locks();
-        let tasks = client.tasks();
-        match (self.kind, end) {
-            (Leased::Lock, End::ReleaseAndDismissWarning) => {
-                drop(locks.release_and_dismiss_warning(name, token).await?)
-            }
-            (Leased::Lock, _) => drop(locks.release(name, token).await?),
-            (_, End::Done(result)) => {
-                drop(tasks.complete(name, &TaskResult { attempt_id: None, token: Some(token), result }).await?)
-            }
-            (_, End::Failed { error, retry }) => {
-                drop(tasks.fail(name, &TaskFailure { attempt_id: None, token: Some(token), error, retry }).await?)
-            }
-            (_, end) => {
-                let cancelled = matches!(end, End::Cancelled);
-                tasks.give_back(name, &TaskGivenBack { attempt_id: None, token: Some(token), cancelled }).await?;
-            }
-        }
-        Ok(())
     }
 }
 
+async fn release(client: Client, name: &str, token: u64, end: &End) -> Result<(), Error> {
+    match end {
+        End::ReleaseAndDismissWarning => client.locks().release_and_dismiss_warning(name, token).await.map(drop),
+        _ => client.locks().release(name, token).await.map(drop),
+    }
+}
+
+async fn report(task: &HeldTask, end: End) -> Result<(), Error> {
+    match end {
+        End::Done(result) => task.complete(result).await?,
+        End::Failed { error, retry } => task.fail(error, retry).await?,
+        end => task.give_back(matches!(end, End::Cancelled)).await?,
+    };
+    Ok(())
+}
+
 impl backend::Leased for RemoteLease {
-    fn renew(&self) -> BoxFuture<'_, Result<bool, NotRenewed>> {
+    fn renew(&self) -> BoxFuture<'_, Result<Renewal, NotRenewed>> {
         Box::pin(async move {
             let holding = &self.holding(boot_time());
-            holding.renew(&self.name, self.token).await?;
-            Ok(holding.is_cancelled())
+            // A holding knows its name and its token.
+            holding.renew("", 0).await?;
+            let is_provisional = matches!(&self.held, Held::Task(task) if task.is_provisional());
+            Ok(Renewal {
+                token: FencingToken::new(holding.token()),
+                is_cancelled: holding.is_cancelled(),
+                is_provisional,
+            })
         })
     }
 
     fn end(&self, end: End, warns: bool) -> Reply<'_, ()> {
         Box::pin(async move {
-            self.nodes.warn_next_holder(warns || (matches!(end, End::Unused) && self.writes_may_be_missing));
-            Ok(self.nodes.each(DECISION_TIME, |client| self.end_at(client, end.clone())).await?)
+            let warns = warns || (matches!(end, End::Unused) && self.writes_may_be_missing);
+            match &self.held {
+                Held::Lock { nodes, name, token } => {
+                    nodes.warn_next_holder(warns);
+                    Ok(nodes.each(DECISION_TIME, |client| release(client, name, *token, &end)).await?)
+                }
+                Held::Task(task) => {
+                    task.nodes.warn_next_holder(warns);
+                    Ok(report(task, end).await?)
+                }
+            }
         })
     }
 
     fn start(&self) -> Reply<'_, ()> {
-        let start = move |client: Client| async move { client.tasks().start(&self.name, self.token).await.map(drop) };
-        Box::pin(async move { Ok(self.nodes.each(DECISION_TIME, start).await?) })
+        Box::pin(async move {
+            let Held::Task(task) = &self.held else { return Ok(()) };
+            Ok(task.start().await?)
+        })
     }
 
     fn progress(&self, progress: Value) -> Reply<'_, ()> {
         Box::pin(async move {
-            let report = &TaskProgress { attempt_id: None, token: Some(self.token), progress };
-            let send = |client: Client| async move { client.tasks().progress(&self.name, report).await.map(drop) };
-            Ok(self.nodes.each(DECISION_TIME, send).await?)
+            let Held::Task(task) = &self.held else { return Ok(()) };
+            Ok(task.progress(progress).await?)
         })
     }
 }

@@ -31,6 +31,7 @@ mod marks;
 mod nodes;
 mod owners;
 mod pools;
+mod provisional;
 mod reader;
 mod resources;
 mod results;
@@ -43,6 +44,7 @@ mod shared;
 mod socket;
 mod subscription;
 mod target;
+mod tasks;
 mod trust;
 mod updates;
 #[doc(hidden)]
@@ -62,6 +64,7 @@ pub use holding::{Holding, Leased};
 pub use http::{API_DEFAULT, Answer, Body, Client, RequestOptions};
 pub use inbox::Inbox;
 pub use marks::{HELD_LOCKS, held_locks_with};
+pub use provisional::Route;
 #[doc(no_inline)]
 pub use reqwest::Method;
 pub use resources::{
@@ -74,6 +77,7 @@ pub use retry::Backoff;
 pub use session::{Session, SessionOptions};
 pub use subscription::{Change, Subscription};
 pub use target::Target;
+pub use tasks::HeldTask;
 pub use trust::Trust;
 pub use watch::{Watch, WatchError, WatchOptions};
 pub use writes::Pending;

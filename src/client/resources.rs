@@ -8,7 +8,7 @@ use folkmoot_contract::base::instances::{Instance, InstanceSpec};
 use folkmoot_contract::base::partitions::{Finding, FindingKind, Partition};
 use folkmoot_contract::base::policy::Policy;
 use folkmoot_contract::base::services::ServiceSpec;
-use folkmoot_contract::base::tasks::{RetentionChange, Task, TaskSpec};
+use folkmoot_contract::base::tasks::{QueueChange, Task, TaskSpec};
 use folkmoot_contract::base::vms::{Migration, VmSpec};
 use folkmoot_contract::base::workers::{Assignment, WorkerSpec};
 use folkmoot_contract::{ConflictFilter, *};
@@ -214,16 +214,6 @@ resources! {
         /// Returns a page of tasks. The page starts after the given id. `queue` and `state` are optional filters.
         list(queue: Option<String>, state: Option<String>, after: Option<String>) -> TaskPage
             = GET "/v1/tasks" json!({ "queue": queue, "state": state, "after": after });
-        /// Extends a claim. The answer says whether the task must be cancelled.
-        renew[id](token: u64) -> TaskRenewed = PUT "/v1/tasks/{id}/claim" LockToken { token };
-        /// Ends a claim, so that another worker can take the task.
-        give_back[id](request: &TaskGivenBack) -> Task = DELETE "/v1/tasks/{id}/claim" request;
-        /// Reports that the work has begun.
-        start[id](token: u64) -> Task = POST "/v1/tasks/{id}/start" LockToken { token };
-        /// Ends a task with its result.
-        complete[id](request: &TaskResult) -> Task = POST "/v1/tasks/{id}/complete" request;
-        /// Reports that an attempt has failed.
-        fail[id](request: &TaskFailure) -> Task = POST "/v1/tasks/{id}/fail" request;
         /// Cancels a task.
         cancel[id] -> Task = POST "/v1/tasks/{id}/cancel";
         /// Puts a failed or cancelled task back into its queue.
@@ -234,8 +224,8 @@ resources! {
     QueueClient = #[doc(hidden)] queues {
         /// Adds a task to a queue.
         push[queue](spec: &TaskSpec) -> TaskPushed = POST "/v1/queues/{queue}" spec;
-        /// Sets how long a queue keeps finished tasks.
-        set_retention[queue](change: &RetentionChange) -> Receipt = PATCH "/v1/queues/{queue}" change;
+        /// Sets how long a queue keeps finished tasks, and whether its new tasks are offline tasks.
+        set[queue](change: &QueueChange) -> Receipt = PATCH "/v1/queues/{queue}" change;
         /// Retries a page of the failed tasks of a queue. The page starts after the given id.
         retry_failed[queue](after: Option<String>) -> QueueRetried
             = POST "/v1/queues/{queue}/retry" QueueRetry { after };
@@ -490,14 +480,6 @@ impl MemberClient<'_> {
         let mut body = Body::json(json!(request));
         body.wait = RestoreRequest::TIME_MAX;
         self.0.parse(&self.0.send(Method::POST, "/v1/unsent/resend", Some(body), &RequestOptions::default()).await?)
-    }
-}
-
-impl TaskClient<'_> {
-    /// Reports the progress of the work. With the token of the claim, the node refuses a worker that has lost the task.
-    pub async fn progress(self, id: &str, request: &TaskProgress) -> Result<Receipt, Error> {
-        let path = format!("/v1/tasks/{}/progress", segment(id)?);
-        self.0.call(Method::POST, &path, request).await
     }
 }
 

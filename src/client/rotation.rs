@@ -10,6 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Mutex;
 
+use super::provisional::Fallback;
 use super::{Client, Error};
 
 /// After this time without an answer, the client checks that the node still runs.
@@ -25,6 +26,8 @@ pub(super) struct Rotation {
     moves: AtomicU64,
     /// For each node, the end of its last check, and whether it hung. All waiting requests share one check.
     checks: Vec<Mutex<Option<(Instant, bool)>>>,
+    /// Set while the client works on tasks without a quorum.
+    pub(super) fallback: std::sync::Mutex<Option<Fallback>>,
 }
 
 /// What follows from the error of one node.
@@ -39,7 +42,8 @@ pub(super) enum Verdict {
 
 impl Rotation {
     pub(super) fn new(nodes: usize) -> Self {
-        Self { current: 0.into(), moves: 0.into(), checks: (0..nodes).map(|_| Mutex::default()).collect() }
+        let checks = (0..nodes).map(|_| Mutex::default()).collect();
+        Self { current: 0.into(), moves: 0.into(), checks, fallback: None.into() }
     }
 
     /// The number of nodes. There is at least one.
@@ -144,7 +148,7 @@ impl Client {
         probes.any(std::future::ready).await
     }
 
-    async fn answers(&self, node: usize) -> bool {
+    pub(super) async fn answers(&self, node: usize) -> bool {
         let client = self.at(node).with_rate_wait(Duration::ZERO);
         let probe = tokio::time::timeout(PROBE_TIMEOUT, client.get("/healthz")).await;
         probe.is_ok_and(|answer| answer.err().is_none_or(|error| error.status().is_some_and(|status| status < 500)))

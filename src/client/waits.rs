@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
 use super::address::segment;
-use super::{CacheClient, Client, DECISION_TIME, Error, LockClient, QueueClient, TaskClient};
+use super::{CacheClient, Client, DECISION_TIME, Error, LockClient, QueueClient, Route, TaskClient};
 
 /// Releases a lease in the background when it is dropped.
 pub(super) struct Undo(Option<BoxFuture<'static, ()>>);
@@ -139,16 +139,21 @@ impl LockClient<'_> {
 }
 
 impl TaskClient<'_> {
-    /// Gets the lease to work on a task. If you drop the future, the task is given back.
+    /// Gets the lease to work on a task. If you drop the future, the task is given back. Without a quorum, you can get
+    /// only an offline task, with the token 0.
     pub async fn claim(self, id: &str, request: &TaskClaimRequest) -> Result<TaskClaim, Error> {
-        self.0.revocably(format!("/v1/tasks/{}/claim", segment(id)?), json!(request), pending(), give_back).await
+        let path = &format!("/v1/tasks/{}/claim", segment(id)?);
+        let ask =
+            |client: Client| async move { client.revocably(path.clone(), json!(request), pending(), give_back).await };
+        self.0.or_provisional(Route::of(None, None), ask).await
     }
 }
 
 impl QueueClient<'_> {
     /// Claims the next task of a queue. If you drop the future, the request is withdrawn.
     pub async fn claim(self, queue: &str, request: &QueueClaimRequest) -> Result<QueueClaim, Error> {
-        self.claim_unless(queue, request, pending()).await
+        let ask = |client: Client| async move { client.queues().claim_unless(queue, request, pending()).await };
+        self.0.or_provisional(Route::of(None, None), ask).await
     }
 
     /// Like [`QueueClient::claim`], but asks the node to answer at once when `stop` completes.
@@ -184,6 +189,7 @@ impl CacheClient<'_> {
 
 fn give_back(client: Client, claim: &TaskClaim) -> Undo {
     let id = claim.task.id.clone();
-    let request = TaskGivenBack { attempt_id: None, token: Some(claim.token), cancelled: false };
+    let request =
+        TaskGivenBack { token: Some(claim.token), attempt_id: claim.task.attempt_id.clone(), cancelled: false };
     Undo::of(async move { client.tasks().give_back(&id, &request).await })
 }

@@ -209,8 +209,8 @@ pub enum NextTask {
 
 /// The requests about one grant.
 pub trait Leased: Debug + Send + Sync {
-    /// Asks once for a renewal. Returns true if somebody wants the task cancelled.
-    fn renew(&self) -> BoxFuture<'_, Result<bool, NotRenewed>>;
+    /// Asks once for a renewal.
+    fn renew(&self) -> BoxFuture<'_, Result<Renewal, NotRenewed>>;
 
     /// Completes if the backend learns between two renewals that the task must be cancelled.
     fn cancelled(&self) -> BoxFuture<'_, ()> {
@@ -225,6 +225,17 @@ pub trait Leased: Debug + Send + Sync {
 
     /// Reports the progress of the task.
     fn progress(&self, progress: Json) -> Reply<'_, ()>;
+}
+
+/// The answer to a renewal.
+#[derive(Debug, Clone, Copy)]
+pub struct Renewal {
+    /// The fencing token. That of an offline task can change after a partition.
+    pub token: FencingToken,
+    /// True if somebody wants the task cancelled.
+    pub is_cancelled: bool,
+    /// True if a node has renewed the lease without a quorum.
+    pub is_provisional: bool,
 }
 
 /// How a lease ends. A lock knows only the first three ways.

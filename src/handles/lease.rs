@@ -30,13 +30,15 @@ pub(crate) const REPORT_TIME: Duration = Duration::from_secs(45);
 pub(crate) enum Kind {
     Lock,
     Task,
+    /// It may run on each side of a partition, so only the word of a node stops its worker.
+    OfflineTask,
 }
 
 /// The guard's side of a lease.
 pub(crate) struct Lease {
-    pub token: FencingToken,
     pub writes_may_be_missing: bool,
     pub leased: Arc<dyn Leased>,
+    kind: Kind,
     length: Duration,
     state: watch::Sender<State>,
     cleanups: InFlight,
@@ -51,6 +53,8 @@ struct Orders {
 
 #[derive(Debug)]
 struct State {
+    token: FencingToken,
+    is_provisional: bool,
     /// The end of the lease, as a [`boot_time`].
     expires: Duration,
     lost: Option<Lost>,
@@ -68,7 +72,16 @@ impl Lease {
     /// Starts to renew a grant whose lease has this `length`.
     pub(crate) fn keep(backend: Arc<dyn Backend>, kind: Kind, name: &str, grant: Grant, length: Duration) -> Self {
         let Grant { token, expires, writes_may_be_missing, mark, leased } = grant;
-        let state = watch::Sender::new(State { expires, lost: None, is_cancelled: false, is_node_stopping: false });
+        // The tokens of the voters begin at 1.
+        let is_provisional = token.get() == 0;
+        let state = watch::Sender::new(State {
+            token,
+            is_provisional,
+            expires,
+            lost: None,
+            is_cancelled: false,
+            is_node_stopping: false,
+        });
         let (sender, ordered) = oneshot::channel();
         let orders = Orders { sender, _shutdown_delay: backend.delay_shutdown() };
         let cleanups = backend.cleanups();
@@ -77,14 +90,21 @@ impl Lease {
             backend,
             kind,
             name,
-            token,
             length,
             protects_writes: mark.is_some(),
             leased: leased.clone(),
             state: state.clone(),
         };
         tokio::spawn(holder.run(ordered));
-        Self { token, writes_may_be_missing, leased, length, state, cleanups, orders: Mutex::new(Some(orders)) }
+        Self { writes_may_be_missing, leased, kind, length, state, cleanups, orders: Mutex::new(Some(orders)) }
+    }
+
+    pub(crate) fn token(&self) -> FencingToken {
+        self.state.borrow().token
+    }
+
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.state.borrow().is_provisional
     }
 
     pub(crate) fn check(&self) -> Result<(), Lost> {
@@ -92,7 +112,7 @@ impl Lease {
         // runtime, the holder may run before that task.
         self.state.send_if_modified(|state| {
             let left = state.expires.saturating_sub(boot_time());
-            let is_overdue = state.lost.is_none() && left < self.length / 7;
+            let is_overdue = state.lost.is_none() && left < self.length / 7 && self.kind != Kind::OfflineTask;
             if is_overdue {
                 let cause = LockError::Invalid("this program was paused, or its runtime was blocked".to_owned());
                 state.lost = Some(Lost::RunsOut { left_ms: left.as_millis() as u64, cause });
@@ -141,7 +161,6 @@ struct Holder {
     backend: Arc<dyn Backend>,
     kind: Kind,
     name: String,
-    token: FencingToken,
     length: Duration,
     protects_writes: bool,
     leased: Arc<dyn Leased>,
@@ -169,7 +188,7 @@ impl Holder {
             match self.kind {
                 Kind::Lock => sleep(RELEASE_TIME).await,
                 // A node accepts a report until another worker has the task, so also after the end of the lease.
-                Kind::Task => {
+                Kind::Task | Kind::OfflineTask => {
                     reply.closed().await;
                     sleep(REPORT_TIME).await;
                 }
@@ -185,7 +204,8 @@ impl Holder {
     }
 
     async fn renew_until_lost(&self) {
-        let grant = lock::Grant::new(&self.name, "", self.token.get(), self.state.borrow().expires);
+        let State { token, expires, .. } = *self.state.borrow();
+        let grant = lock::Grant::new(&self.name, "", token.get(), expires);
         let mut keeper = LeaseKeeper::of(self, &grant, self.length);
         let lost = loop {
             match keeper.renewed().await {
@@ -282,9 +302,16 @@ impl Renewer for &Holder {
 
     async fn renew(&self, _name: &str, _token: u64) -> Result<Duration, NotRenewed> {
         let asked = boot_time();
-        if self.leased.renew().await? {
-            self.state.send_modify(|state| state.is_cancelled = true);
-        }
+        let renewal = self.leased.renew().await?;
+        self.state.send_modify(|state| {
+            state.token = renewal.token;
+            state.is_provisional = renewal.is_provisional;
+            state.is_cancelled |= renewal.is_cancelled;
+        });
         Ok(asked + self.length)
+    }
+
+    fn is_lasting(&self) -> bool {
+        self.kind == Kind::OfflineTask
     }
 }

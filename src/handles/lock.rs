@@ -160,7 +160,7 @@ pub struct LockGuard {
 impl LockGuard {
     /// The fencing token, for the resource that the lock protects.
     pub fn token(&self) -> FencingToken {
-        self.lease.token
+        self.lease.token()
     }
 
     /// Runs `work`, and protects its writes: every later holder of the lock sees each one that succeeds. For that, a

@@ -80,7 +80,8 @@ impl Queue {
     }
 
     /// Claims the next task. Returns `None` if none becomes available within `wait`, or if the worker is drained for
-    /// that long. It also waits for a node and for a quorum, and fails if they are still missing at the end.
+    /// that long. It also waits for a node and for a quorum, and fails if they are still missing at the end. Offline
+    /// tasks are handed out without a quorum, once that has been missing for 10 s.
     ///
     /// It is safe to cancel: a task that was already on its way is given back, and that attempt does not count.
     pub async fn claim(&self, options: &WorkOptions, wait: Duration) -> Result<Option<Claim>, Error> {
@@ -143,7 +144,8 @@ pub struct Claim {
 impl Claim {
     pub(crate) fn keep(backend: Arc<dyn Backend>, claimed: ClaimedTask, length: Duration) -> Self {
         let ClaimedTask { task, results, grant } = claimed;
-        let lease = Lease::keep(backend, Kind::Task, &task.id, grant, length);
+        let kind = if task.offline { Kind::OfflineTask } else { Kind::Task };
+        let lease = Lease::keep(backend, kind, &task.id, grant, length);
         Self { task, results, lease, is_delivered: false }
     }
 
@@ -166,8 +168,21 @@ impl Claim {
     }
 
     /// The fencing token, for the resources that the work writes to.
+    ///
+    /// An offline task that was claimed without a quorum has the token 0. After a partition, a renewal can give such a
+    /// task a new token, so call this before each use.
     pub fn token(&self) -> FencingToken {
-        self.lease.token
+        self.lease.token()
+    }
+
+    /// The id of this attempt in [`Task::attempts`]. `None` until the whole cluster runs version 0.6.
+    pub fn attempt_id(&self) -> Option<&str> {
+        self.task.attempt_id.as_deref()
+    }
+
+    /// True while a node keeps this offline task going without a quorum. It may then run on the other side too.
+    pub fn is_provisional(&self) -> bool {
+        self.lease.is_provisional()
     }
 
     /// True if your node may lack writes of the task's creator or of earlier attempts.
@@ -182,6 +197,8 @@ impl Claim {
 
     /// Completes when another worker has the task, or will soon be able to take it, and as soon as an embedded node
     /// stops. Stop your work and drop the guard. It is safe to cancel.
+    ///
+    /// An outage alone never ends the claim of an offline task.
     pub async fn lost(&self) -> Lost {
         self.lease.lost().await
     }
@@ -206,14 +223,16 @@ impl Claim {
         self.lease.leased.start().await
     }
 
-    /// Reports progress as any JSON value. It asks a quorum, and fails if you have lost the task. It is safe to cancel
-    /// and to repeat.
+    /// Reports progress as any JSON value. It fails if you have lost the task, and needs a quorum to find that out,
+    /// unless the task is an offline task. It is safe to cancel and to repeat.
     pub async fn progress(&self, progress: Json) -> Result<(), Error> {
         self.lease.leased.progress(progress).await
     }
 
     /// Reports that the task is done, after a node has confirmed your pending writes. It waits through an outage, and
     /// fails if another worker has got the task meanwhile. A result that cannot be stored fails the task for good.
+    ///
+    /// Without a quorum, a node saves the report. It counts after the heal, unless the task has gone on without you.
     ///
     /// It is safe to cancel once you have polled it: the report is then repeated in the background for up to 45 s.
     pub async fn complete(self, result: Json) -> Result<(), Error> {
@@ -225,7 +244,7 @@ impl Claim {
         self.lease.end(failed(failure.into())).await
     }
 
-    /// Does what a drop does, and waits for the voters. It is safe to cancel.
+    /// Does what a drop does, and waits for the answer. It is safe to cancel.
     pub async fn give_back(self) -> Result<(), Error> {
         self.lease.end(self.unfinished()).await
     }

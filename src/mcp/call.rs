@@ -29,7 +29,8 @@ pub trait Gateway: Debug + Send + Sync {
     /// Waits up to `wait_ms` until the work so far is delivered. A gateway with several nodes must ask each of them.
     fn delivery(&self, clock: SessionToken, wait_ms: u64) -> BoxFuture<'_, Result<Delivery, Failure>> {
         let path = format!("/v1/delivery?wait_ms={wait_ms}");
-        let request = Request { method: Method::GET, path, body: None, clock, lock_marks: Vec::new() };
+        let request =
+            Request { method: Method::GET, path, body: None, clock, lock_marks: Vec::new(), allows_provisional: false };
         Box::pin(async move { self.send(request).await?.parse() })
     }
 }
@@ -63,6 +64,8 @@ pub struct Request {
     pub clock: SessionToken,
     /// The marks of the locks under which the request reads or writes.
     pub lock_marks: Vec<String>,
+    /// True for the request of a worker, which a node may answer by itself if none has a quorum.
+    pub allows_provisional: bool,
 }
 
 /// A successful answer.
@@ -171,10 +174,29 @@ impl Call {
         self.exchange(method, path.to_owned(), Some(body)).await?.parse()
     }
 
+    /// Like [`Call::send`], for a claim or a request about one.
+    pub(crate) async fn send_as_worker<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Value,
+    ) -> Result<T, Failure> {
+        let request = self.request(method, path.to_owned(), Some(body));
+        self.reply_to(Request { allows_provisional: true, ..request }).await?.parse()
+    }
+
     pub(crate) async fn exchange(&self, method: Method, path: String, body: Option<Value>) -> Result<Reply, Failure> {
+        self.reply_to(self.request(method, path, body)).await
+    }
+
+    fn request(&self, method: Method, path: String, body: Option<Value>) -> Request {
         let mut lock_marks = self.lock_marks.clone();
         lock_marks.extend(self.leases.iter().flat_map(Leases::lock_marks));
-        let reply = self.gateway.send(Request { method, path, body, clock: self.clock.clone(), lock_marks }).await?;
+        Request { method, path, body, clock: self.clock.clone(), lock_marks, allows_provisional: false }
+    }
+
+    async fn reply_to(&self, request: Request) -> Result<Reply, Failure> {
+        let reply = self.gateway.send(request).await?;
         self.state.lock().clock.merge(&reply.clock);
         reply.warning.iter().for_each(|warning| self.warn(warning.clone()));
         Ok(reply)

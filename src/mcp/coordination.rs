@@ -15,7 +15,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::call::{Call, Failure, segment};
-use crate::leases::Held;
+use crate::leases::{Held, KeptAttempt};
 use crate::tool::{
     EXCERPT_BYTES_MAX, PAGE_LEN_DEFAULT, RESULT_BYTES_MAX, ToolResult, check_writable, page_len, wait_ms,
 };
@@ -24,6 +24,10 @@ use crate::tool::{
 const LEASE_SECONDS: u64 = 300;
 /// The lease that the server renews. It matters only if the server is killed or cut off.
 const KEPT_LEASE_SECONDS: u64 = 60;
+const MAY_RUN_TWICE: &str =
+    "no quorum: go on with this offline task, but an agent on the other side of the partition may do it too";
+const REPORT_SAVED: &str = "no quorum: your report is saved, so do not repeat it or the work. It counts once the network \
+                            has healed, unless the task has gone on without you";
 
 /// Adds a task to a queue, for one agent to claim.
 #[derive(Deserialize, JsonSchema)]
@@ -36,10 +40,16 @@ pub(crate) struct CreateTask {
     priority: Option<i64>,
     /// The ids of tasks that must be done first
     after: Option<Vec<String>>,
+    /// Goes on in a network partition, but may then run twice
+    offline: Option<bool>,
 }
 
-pub(crate) async fn create_task(call: Call, CreateTask { queue, payload, priority, after }: CreateTask) -> ToolResult {
-    let task = json!({ "payload": payload, "priority": priority.unwrap_or(0), "after": after.unwrap_or_default() });
+pub(crate) async fn create_task(call: Call, create: CreateTask) -> ToolResult {
+    let CreateTask { queue, payload, priority, after, offline } = create;
+    let mut task = json!({ "payload": payload, "priority": priority.unwrap_or(0), "after": after.unwrap_or_default() });
+    if let Some(offline) = offline {
+        task["offline"] = offline.into();
+    }
     let pushed: TaskPushed = call.post(&format!("/v1/queues/{}", segment(&queue)?), task).await?;
     Ok(json!({ "id": pushed.id }).into())
 }
@@ -74,6 +84,8 @@ fn listed(call: &Call, task: Task) -> Value {
     let more = task.blocked_by.len().checked_sub(PAGE_LEN_DEFAULT).filter(|more| *more > 0);
     let blockers = Vec::from_iter(blockers.chain(more.map(|more| format!("and {more} more"))));
     for (name, value) in [
+        ("offline", task.offline.then_some(true.into())),
+        ("provisional", task.provisional.then_some(true.into())),
         ("payload", Some(task.payload)),
         ("worker", task.worker.map(Value::from)),
         ("token", own_token.map(Value::from)),
@@ -115,10 +127,11 @@ pub(crate) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
     let lease_ms = lease_ms(&call, lease_seconds);
     let wait_ms = wait_ms(wait_seconds)?;
     let request = json!({ "worker": worker, "lease_ms": lease_ms, "wait_ms": wait_ms });
-    let answer = match call.post(&format!("/v1/queues/{}/claim", segment(&queue)?), request).await? {
+    let path = format!("/v1/queues/{}/claim", segment(&queue)?);
+    let answer = match call.send_as_worker(Method::POST, &path, request).await? {
         nothing @ QueueClaim::Nothing { .. } => json!(nothing),
         QueueClaim::Claimed(claim) => {
-            let Task { id, payload, attempt, progress, error, .. } = claim.task;
+            let Task { id, payload, attempt, attempt_id, offline, progress, error, .. } = claim.task;
             let mut task =
                 json!({ "id": id, "payload": payload, "attempt": attempt, "progress": progress, "error": error });
             if json!(claim.results).to_string().len() > RESULT_BYTES_MAX / 2 {
@@ -127,15 +140,22 @@ pub(crate) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
             } else if !claim.results.is_empty() {
                 task["results"] = json!(claim.results);
             }
-            let answer = keep(
+            let held = Held::Task(id);
+            let mut answer = keep(
                 &call,
-                Held::Task(id),
+                held.clone(),
                 claim.token,
                 claim.expires_in_ms,
                 json!({ "task": task, "token": claim.token }),
             );
+            if let Some(leases) = &call.leases {
+                leases.follow(held, KeptAttempt { id: attempt_id, token: claim.token, is_offline: offline });
+            }
             if claim.writes_may_be_missing {
                 call.warn(WRITES_MAY_BE_MISSING.to_owned());
+            }
+            if claim.token == 0 {
+                mark_provisional(&mut answer, MAY_RUN_TWICE);
             }
             answer
         }
@@ -155,12 +175,25 @@ pub(crate) struct ReportProgress {
 
 pub(crate) async fn report_progress(call: Call, ReportProgress { id, token, progress }: ReportProgress) -> ToolResult {
     let path = format!("/v1/tasks/{}", segment(&id)?);
-    let renewed: TaskRenewed = call.send(Method::PUT, &format!("{path}/claim"), json!({ "token": token })).await?;
-    let answer = keep(&call, Held::Task(id), renewed.token, renewed.expires_in_ms, json!({ "cancel": renewed.cancel }));
-    if !renewed.cancel && call.get::<Task>(&path, Value::Null).await?.state == TaskState::Claimed {
-        call.post::<IgnoredAny>(&format!("{path}/start"), json!({ "token": token })).await?;
+    let held = Held::Task(id);
+    let (first_token, mut hold) = hold_of(&call, &held, token);
+    let renewed: TaskRenewed = call.send_as_worker(Method::PUT, &format!("{path}/claim"), hold.clone()).await?;
+    let mut answer = keep(&call, held.clone(), first_token, renewed.expires_in_ms, json!({ "cancel": renewed.cancel }));
+    if let Some(leases) = &call.leases {
+        leases.on_renewed(held, first_token, renewed.token);
     }
-    call.post::<IgnoredAny>(&format!("{path}/progress"), json!({ "token": token, "progress": progress })).await?;
+    if renewed.token != token {
+        answer["token"] = renewed.token.into();
+    }
+    if renewed.provisional {
+        mark_provisional(&mut answer, MAY_RUN_TWICE);
+    }
+    hold["token"] = renewed.token.into();
+    if !renewed.cancel && call.get::<Task>(&path, Value::Null).await?.state == TaskState::Claimed {
+        call.send_as_worker::<IgnoredAny>(Method::POST, &format!("{path}/start"), hold.clone()).await?;
+    }
+    hold["progress"] = progress;
+    call.send_as_worker::<IgnoredAny>(Method::POST, &format!("{path}/progress"), hold).await?;
     Ok(answer.into())
 }
 
@@ -176,16 +209,24 @@ pub(crate) struct CompleteTask {
 }
 
 pub(crate) async fn complete_task(call: Call, CompleteTask { id, token, result, error }: CompleteTask) -> ToolResult {
-    let (verb, report) = match (result, error) {
-        (result, None) => ("complete", json!({ "token": token, "result": result })),
-        (None, Some(error)) => ("fail", json!({ "token": token, "error": error })),
+    let path = format!("/v1/tasks/{}", segment(&id)?);
+    let held = Held::Task(id);
+    let (first_token, mut report) = hold_of(&call, &held, token);
+    let (verb, member, value) = match (result, error) {
+        (result, None) => ("complete", "result", json!(result)),
+        (None, Some(error)) => ("fail", "error", json!(error)),
         _ => return Err(Failure::new("give either `result` or `error`; nothing was changed")),
     };
-    let task: Task = call.post(&format!("/v1/tasks/{}/{verb}", segment(&id)?), report).await?;
-    forget(&call, Held::Task(id), token);
+    report[member] = value;
+    let task: Task = call.send_as_worker(Method::POST, &format!("{path}/{verb}"), report).await?;
+    forget(&call, held, first_token);
     // No worker gets such a task again, and a voter cancels it shortly.
     let state = if task.cancel && task.state == TaskState::Pending { TaskState::Cancelled } else { task.state };
-    Ok(json!({ "state": state }).into())
+    let mut answer = json!({ "state": state });
+    if task.provisional {
+        mark_provisional(&mut answer, REPORT_SAVED);
+    }
+    Ok(answer.into())
 }
 
 /// Puts a failed or cancelled task back into its queue. The tasks that wait for it then go on.
@@ -341,6 +382,18 @@ fn keep(call: &Call, held: Held, token: u64, expires_in_ms: u64, mut answer: Val
     let lasts = call.leases.as_ref().map_or(lease, |leases| leases.keep(call, held, token, lease));
     answer["expires_in_ms"] = json!(lasts.as_millis() as u64);
     answer
+}
+
+/// The token under which the task is kept, and the members of a request that name the agent's attempt.
+fn hold_of(call: &Call, task: &Held, token: u64) -> (u64, Value) {
+    let kept = call.leases.as_ref().and_then(|leases| leases.find(task, token));
+    kept.unwrap_or_else(|| (token, json!({ "token": token })))
+}
+
+/// The note is part of the answer, because a call keeps only its first warning.
+fn mark_provisional(answer: &mut Value, note: &str) {
+    answer["provisional"] = true.into();
+    answer["note"] = note.into();
 }
 
 fn forget(call: &Call, held: Held, token: u64) {

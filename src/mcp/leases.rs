@@ -14,7 +14,7 @@ use http::Method;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
@@ -72,6 +72,31 @@ struct Kept {
     is_cancelled: bool,
     /// Set if this is a lock that protects the agent's writes.
     mark: Option<String>,
+    /// Set if this is a task.
+    attempt: Option<KeptAttempt>,
+}
+
+#[derive(Debug)]
+pub(crate) struct KeptAttempt {
+    pub id: Option<String>,
+    /// The token of the last renewal. That of an offline task can change after a partition.
+    pub token: u64,
+    /// An offline task may run on each side of a partition, so only the word of a node ends its lease.
+    pub is_offline: bool,
+}
+
+impl Kept {
+    fn is_offline(&self) -> bool {
+        self.attempt.as_ref().is_some_and(|attempt| attempt.is_offline)
+    }
+
+    /// The members of a request that name the lease which was granted with this token.
+    fn hold(&self, token: u64) -> Value {
+        match &self.attempt {
+            Some(KeptAttempt { id: Some(id), token, .. }) => json!({ "token": token, "attempt_id": id }),
+            _ => json!({ "token": token }),
+        }
+    }
 }
 
 impl Leases {
@@ -83,10 +108,12 @@ impl Leases {
     fn keep_for(&self, limit: Duration, call: &Call, key: (Held, u64), length: Duration) -> Duration {
         let mut all = self.0.lock();
         let mut mark = None;
+        let mut attempt = None;
         for ((_, token), old) in all.extract_if(.., |(held, _), _| *held == key.0) {
             old.keeper.abort();
             if token == key.1 {
                 mark = old.mark;
+                attempt = old.attempt;
             } else {
                 call.warn(format!("your token {token} was lost, and others may have had their turn. Use the new one"));
             }
@@ -98,8 +125,30 @@ impl Leases {
         let renewals = Renewals { leases: self.clone(), call: call.apart(), key: key.clone(), length };
         let stop_at = boot_time() + length;
         let keeper = tokio::spawn(renewals.run(stop_at, boot_time() + limit)).abort_handle();
-        all.insert(key, Kept { keeper, stop_at, loss: None, is_cancelled: false, mark });
+        all.insert(key, Kept { keeper, stop_at, loss: None, is_cancelled: false, mark, attempt });
         limit.max(length)
+    }
+
+    /// Notes the attempt of a task that is kept.
+    pub fn follow(&self, task: Held, attempt: KeptAttempt) {
+        if let Some(kept) = self.0.lock().get_mut(&(task, attempt.token)) {
+            kept.attempt = Some(attempt);
+        }
+    }
+
+    /// Finds a lease by its first or its latest token. Returns the first, and the members of a request that name it.
+    pub fn find(&self, held: &Held, token: u64) -> Option<(u64, Value)> {
+        let all = self.0.lock();
+        let ((_, first), kept) = all.iter().find(|((other, _), _)| other == held)?;
+        let hold = kept.hold(*first);
+        (token == *first || hold["token"] == token).then_some((*first, hold))
+    }
+
+    /// Takes over the token of a renewal.
+    pub fn on_renewed(&self, held: Held, first_token: u64, token: u64) {
+        if let Some(Kept { attempt: Some(attempt), .. }) = self.0.lock().get_mut(&(held, first_token)) {
+            attempt.token = token;
+        }
     }
 
     /// Lets a lock that is kept protect the agent's writes.
@@ -137,7 +186,8 @@ impl Leases {
         let now = boot_time();
         self.0.lock().retain(|(held, _), kept| {
             // After a sleep of the host, the agent can be faster than the keeper.
-            let loss = kept.loss.as_deref().or((now >= kept.stop_at).then_some("its lease could not be renewed"));
+            let has_run_out = now >= kept.stop_at && !kept.is_offline();
+            let loss = kept.loss.as_deref().or(has_run_out.then_some("its lease could not be renewed"));
             match (loss, held) {
                 (Some(cause), _) => {
                     warnings.push(held.lost(cause));
@@ -161,17 +211,18 @@ impl Leases {
         let all = std::mem::take(&mut *self.0.lock());
         let end = |((held, token), kept): ((Held, u64), Kept)| async move {
             kept.keeper.abort();
-            let (method, path, body) = match &held {
-                Held::Lock(_) => (Method::DELETE, held.path()?, json!({ "token": token })),
+            let mut body = kept.hold(token);
+            match &held {
+                Held::Lock(_) => call.send::<IgnoredAny>(Method::DELETE, &held.path()?, body).await,
                 Held::Task(_) if kept.is_cancelled => {
-                    (Method::DELETE, held.path()?, json!({ "token": token, "cancelled": true }))
+                    body["cancelled"] = true.into();
+                    call.send_as_worker(Method::DELETE, &held.path()?, body).await
                 }
                 Held::Task(id) => {
-                    let path = format!("/v1/tasks/{}/fail", segment(id)?);
-                    (Method::POST, path, json!({ "token": token, "error": AGENT_LEFT }))
+                    body["error"] = AGENT_LEFT.into();
+                    call.send_as_worker(Method::POST, &format!("/v1/tasks/{}/fail", segment(id)?), body).await
                 }
-            };
-            call.send::<IgnoredAny>(method, &path, body).await
+            }
         };
         join_all(all.into_iter().map(end)).await;
     }
@@ -223,13 +274,23 @@ impl Renewer for &Renewals {
         #[derive(Deserialize)]
         struct Renewed {
             #[serde(default)]
+            token: u64,
+            #[serde(default)]
             cancel: bool,
         }
         let asked = boot_time();
-        let renewal = async { self.call.send(Method::PUT, &self.key.0.path()?, json!({ "token": token })).await };
+        let held = &self.key.0;
+        let hold = self.leases.find(held, token).map_or_else(|| json!({ "token": token }), |(_, hold)| hold);
+        let renewal = async {
+            match held {
+                Held::Task(_) => self.call.send_as_worker(Method::PUT, &held.path()?, hold).await,
+                Held::Lock(_) => self.call.send(Method::PUT, &held.path()?, hold).await,
+            }
+        };
         let answer = timeout(ATTEMPT_TIME_MIN.max(self.length / 5), renewal).await;
         match answer.unwrap_or_else(|_| Err(Failure::new("the node does not answer"))) {
-            Ok(Renewed { cancel }) => {
+            Ok(Renewed { token: latest, cancel }) => {
+                self.leases.on_renewed(held.clone(), token, latest);
                 self.change(|kept| kept.is_cancelled = cancel);
                 Ok(asked + self.length)
             }
@@ -238,6 +299,10 @@ impl Renewer for &Renewals {
             }
             Err(failure) => Err(NotRenewed::Failed(LockError::Invalid(failure.message))),
         }
+    }
+
+    fn is_lasting(&self) -> bool {
+        self.leases.0.lock().get(&self.key).is_some_and(Kept::is_offline)
     }
 }
 

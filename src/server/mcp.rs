@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::http::{self, HeaderValue, Method, header};
 use axum::response::Response;
 use folkmoot_contract::{Event, Role};
-use folkmoot_contract::{LOCK_HEADER, url::query};
+use folkmoot_contract::{LOCK_HEADER, PROVISIONAL, url::query};
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, check_collection};
 use folkmoot_mcp::{Events, Failure, Gateway, MEMORY_DEFAULT, Reply, Request, Server, WatchStep};
 use folkmoot_node::SessionToken;
@@ -79,13 +79,16 @@ struct InProcess {
 impl InProcess {
     async fn respond(
         &self,
-        Request { method, path, body, mut clock, lock_marks }: Request,
+        Request { method, path, body, mut clock, lock_marks, allows_provisional }: Request,
     ) -> Result<Response, Problem> {
         clock.merge(&self.req.clock);
         let mut request = http::Request::builder().method(method).uri(path);
         request = request.header(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
         if !clock.is_empty() {
             request = request.header(CLOCK, clock.to_string());
+        }
+        if allows_provisional {
+            request = request.header(PROVISIONAL.0, PROVISIONAL.1);
         }
         for marks in self.req.headers.get_all(LOCK_HEADER) {
             request = request.header(LOCK_HEADER, marks);
@@ -130,6 +133,7 @@ impl Gateway for InProcess {
                 body: None,
                 clock: SessionToken::default(),
                 lock_marks: Vec::new(),
+                allows_provisional: false,
             });
             Ok(response
                 .await?

@@ -28,6 +28,9 @@ pub enum Error {
     /// The command found nothing.
     #[error("{0}")]
     Nothing(String),
+    /// The command has given up waiting for a quorum.
+    #[error("{0}")]
+    NoQuorum(String),
     /// The time of `--wait` has run out, and the thing that the command waited for may still happen.
     #[error("{0}")]
     TimedOut(String),
@@ -173,6 +176,7 @@ impl Error {
             Self::Waiting(_) => 5,
             Self::Client(folkmoot_client::Error::Untrusted { .. }) | Self::Node(RunError::Denied(_)) => 6,
             Self::Tampered(_) | Self::Node(RunError::Integrity(_)) => 8,
+            Self::NoQuorum(_) => 7,
             Self::Oracle(_) => 9,
             Self::TimedOut(_) => 10,
             Self::TaskFailed(_) => 11,

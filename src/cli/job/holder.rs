@@ -35,12 +35,13 @@ pub const TASK: &str = "FOLKMOOT_TASK";
 /// The fencing token of the task. Unlike [`FENCING_TOKEN`], it survives a `lock run` inside the task's command.
 pub const TASK_FENCING_TOKEN: &str = "FOLKMOOT_TASK_FENCING_TOKEN";
 pub const ATTEMPT: &str = "FOLKMOOT_ATTEMPT";
+pub const ATTEMPT_ID: &str = "FOLKMOOT_ATTEMPT_ID";
 pub const RESULTS_FILE: &str = "FOLKMOOT_RESULTS_FILE";
 pub const VM: &str = "FOLKMOOT_VM";
 pub const WORKER: &str = "FOLKMOOT_WORKER";
 const WRITES_MISSING: &str = "FOLKMOOT_WRITES_MAY_BE_MISSING";
 /// All variables that a command can get.
-pub const VARIABLES: [&str; 13] = [
+pub const VARIABLES: [&str; 14] = [
     FENCING_TOKEN,
     LOCK,
     HELD_LOCKS,
@@ -49,6 +50,7 @@ pub const VARIABLES: [&str; 13] = [
     TASK,
     TASK_FENCING_TOKEN,
     ATTEMPT,
+    ATTEMPT_ID,
     RESULTS_FILE,
     VM,
     WORKER,

@@ -17,7 +17,7 @@ mod result;
 mod standby;
 mod vm;
 
-pub use holder::{TASK, TASK_FENCING_TOKEN, VARIABLES, own_name};
+pub use holder::{ATTEMPT_ID, TASK, TASK_FENCING_TOKEN, VARIABLES, own_name};
 pub use lock::{LockRunArgs, run};
 pub use once::list_runs;
 pub use queue::{WorkArgs, work};

@@ -6,14 +6,14 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, Holding, Leased};
+use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, HeldTask, Holding, Route};
 use folkmoot_contract::boot_clock::boot_time;
-use folkmoot_contract::{QueueClaim, QueueClaimRequest, TaskClaim, TaskFailure, TaskGivenBack, TaskResult};
+use folkmoot_contract::{ProblemKind, QueueClaim, QueueClaimRequest, TaskClaim};
 use folkmoot_fleet::tasks::{Ended, Task, TaskState};
 use folkmoot_guards::protocol::{Ending, Order};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, many};
+use folkmoot_terminal::output::{Output, each, many};
 use folkmoot_terminal::signals::Relay;
 use futures::TryFutureExt;
 use futures::future::{Either, join_all, select};
@@ -21,10 +21,11 @@ use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
 use super::holder::{
-    ATTEMPT, Connection, Job, JobOutcome, QUEUE, REPORT_TIME, RESULTS_FILE, TASK, TASK_FENCING_TOKEN, cannot_start,
-    own_name, parse_lease, writes_variable,
+    ATTEMPT, ATTEMPT_ID, Connection, Job, JobOutcome, QUEUE, REPORT_TIME, RESULTS_FILE, TASK, TASK_FENCING_TOKEN,
+    cannot_start, own_name, parse_lease, writes_variable,
 };
 use super::result::{Captured, payload_file, results_file, unstorable};
+use crate::attempt::saved_report;
 use crate::config::host_name;
 use crate::lock::warn_of_writes;
 use crate::task::line;
@@ -42,12 +43,16 @@ const SIGNAL_LAG: Duration = Duration::from_secs(1);
 
 /// Run a command for each task of a queue
 ///
-/// The command gets the payload on stdin, as one line of JSON. It also gets $FOLKMOOT_TASK, $FOLKMOOT_ATTEMPT and
-/// $FOLKMOOT_FENCING_TOKEN. If the task has prerequisites, $FOLKMOOT_RESULTS_FILE names a JSON file with their results.
+/// The command gets the payload on stdin, as one line of JSON. It also gets $FOLKMOOT_TASK, $FOLKMOOT_ATTEMPT,
+/// $FOLKMOOT_ATTEMPT_ID and $FOLKMOOT_FENCING_TOKEN. If the task has prerequisites, $FOLKMOOT_RESULTS_FILE names a JSON
+/// file with their results.
 ///
 /// If the command exits with 0, the task is done, and its stdout is the result. Otherwise the attempt has failed. An
 /// output above 64 KiB, or not in UTF-8, fails the task. The worker renews the lease. It stops the command if the lease
 /// is lost or the task is cancelled.
+///
+/// Without a quorum, the node saves the reports, which count after the heal. The worker also goes on with offline
+/// tasks, and gives those that it starts then the token 0.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -120,6 +125,10 @@ pub async fn work(args: WorkArgs, api: &ApiArg, client: &Client, output: Output)
         stage,
         busy: Cell::new(0),
         failing_since: Cell::new(None),
+        idle_since: Cell::new(boot_time()),
+        has_saved_report: Cell::new(false),
+        awaits_voters: Cell::new(false),
+        is_offline: Cell::new(false),
         is_drained: Cell::new(false),
         has_named_stuck: Cell::new(false),
         output,
@@ -151,6 +160,14 @@ struct Worker<'a> {
     busy: Cell<u32>,
     /// The boot time of the first failed claim since the last success.
     failing_since: Cell<Option<Duration>>,
+    /// The boot time of the last task's end, or of the last check that further ones can come.
+    idle_since: Cell<Duration>,
+    /// True if the last report was saved without a quorum.
+    has_saved_report: Cell<bool>,
+    /// True if a task is pending again as soon as the voters have settled a saved report.
+    awaits_voters: Cell<bool>,
+    /// True if the last claim was provisional.
+    is_offline: Cell<bool>,
     is_drained: Cell<bool>,
     has_named_stuck: Cell<bool>,
     output: Output,
@@ -167,8 +184,10 @@ impl Worker<'_> {
         };
         while self.stage() == Stage::Working {
             let asked = boot_time();
-            let (claimed, api) = match self.nodes.each(CLAIM_WAIT + DECISION_TIME, claim).await {
+            let (claimed, api) = match self.nodes.or_provisional(Route::within(CLAIM_WAIT + DECISION_TIME), claim).await
+            {
                 Ok(claimed) => claimed,
+                Err(error) if self.args.until_empty && self.has_finished_despite(&error).await => break,
                 Err(error) => {
                     self.wait_after(error).await?;
                     continue;
@@ -180,16 +199,21 @@ impl Worker<'_> {
             match claimed {
                 QueueClaim::Claimed(claim) => {
                     self.note_drain(None);
+                    self.note_claim(&claim);
                     self.busy.update(|busy| busy + 1);
                     let worked = self.work_on(&claim, &api, asked).await;
                     self.busy.update(|busy| busy - 1);
+                    self.idle_since.set(boot_time());
                     worked?;
                 }
                 QueueClaim::Nothing { .. } if self.args.until_empty && self.is_empty().await => break,
                 QueueClaim::Nothing { drained: Some(reason), .. } if self.args.until_empty && self.busy.get() == 0 => {
                     return Err(Error::Nothing(reason));
                 }
-                QueueClaim::Nothing { drained, .. } => self.note_drain(drained),
+                QueueClaim::Nothing { drained, .. } => {
+                    self.note_drain(drained);
+                    self.check_work_can_come().await?;
+                }
             }
         }
         Ok(())
@@ -200,6 +224,63 @@ impl Worker<'_> {
         if self.is_drained.replace(reason.is_some()) != reason.is_some() {
             self.output.say(reason.unwrap_or_else(|| "the worker gets tasks again".to_owned()));
         }
+    }
+
+    /// Says when the work without a quorum begins, and when it ends.
+    fn note_claim(&self, claim: &TaskClaim) {
+        let is_offline = claim.token == 0;
+        if !is_offline {
+            self.awaits_voters.set(false);
+        }
+        match (self.is_offline.replace(is_offline), is_offline) {
+            (false, true) => {
+                self.output.say("no quorum: going on with offline tasks, whose results count after the heal")
+            }
+            (true, false) => self.output.say("the voters hand out the tasks again"),
+            _ => {}
+        }
+    }
+
+    /// True if the quorum went while this worker did the last tasks of its queue. A worker that has saved nothing keeps
+    /// waiting, because its node may have been cut off before any task arrived.
+    async fn has_finished_despite(&self, error: &folkmoot_client::Error) -> bool {
+        error.kind() == Some(ProblemKind::NoQuorum)
+            && self.has_saved_report.get()
+            && !self.awaits_voters.get()
+            && self.is_empty().await
+    }
+
+    /// With `--until-empty`, fails if all tasks that are left have waited long for a quorum. In a queue that also has
+    /// offline tasks, the node does not refuse the claims, but only has nothing to hand out.
+    async fn check_work_can_come(&self) -> Result<(), Error> {
+        if !self.args.until_empty || self.busy.get() > 0 || boot_time() < self.idle_since.get() + REPORT_TIME {
+            return Ok(());
+        }
+        self.idle_since.set(boot_time());
+        let queue = &self.args.queue;
+        let page = async |after: Option<String>| {
+            let after = &after;
+            let list = |client: Client| async move {
+                client.tasks().list(Some(queue.clone()), Some(TaskState::Pending.to_string()), after.clone()).await
+            };
+            self.nodes.each(DECISION_TIME, list).await
+        };
+        let (mut need_quorum, mut can_come) = (0_u64, 0_u64);
+        let count = |task: Task| {
+            if !task.offline && !task.stale.is_empty() {
+                need_quorum += 1;
+            } else if !task.blocked_by.iter().any(|blocker| blocker.stuck) {
+                can_come += 1;
+            }
+            Ok(())
+        };
+        if each(page, count).await.is_err() || need_quorum == 0 || can_come > 0 {
+            return Ok(());
+        }
+        let left = many(need_quorum, "task");
+        Err(Error::NoQuorum(format!(
+            "the node reaches no quorum, so it cannot hand out the {left} left in queue {queue}"
+        )))
     }
 
     /// Returns the error if waiting cannot help. With `--until-empty`, the worker does not wait forever.
@@ -236,12 +317,11 @@ impl Worker<'_> {
     /// `api` is the address of the node that handed out the task.
     async fn work_on(&self, claim: &TaskClaim, api: &str, asked: Duration) -> Result<(), Error> {
         let id = claim.task.id.as_str();
-        let token = claim.token;
-        let nodes = &self.nodes.with_grant_from(api, &claim.clock);
+        let held = &HeldTask::new(&self.nodes, api, claim);
         warn_of_writes(claim.writes_may_be_missing, self.output);
-        let mut holding = Holding::new(&self.nodes, Leased::Task, id, token, asked, self.args.lease);
+        let mut holding = Holding::of_task(held, asked, self.args.lease);
         // The state `running` only informs people, so an error does not matter.
-        let _ = self.nodes.once(DECISION_TIME, |client| async move { client.tasks().start(id, token).await }).await;
+        let _ = tokio::time::timeout(DECISION_TIME, held.start()).await;
         let mut captured = Captured::default();
         let (ended, result) = match holding.refresh().await.is_ok() && self.stage() == Stage::Working {
             false => (Ended::GivenBack, Ok(())),
@@ -256,18 +336,32 @@ impl Worker<'_> {
         if result.is_err() {
             self.enter(Stage::Finishing);
         }
-        let mut answer = self.report(nodes, id, token, &ended).await;
+        let mut answer = self.report(held, &ended).await;
         if let (Ended::Done { .. }, Err(refusal)) = (&ended, &answer)
             && matches!(refusal.status(), Some(400 | 413 | 422))
         {
-            answer = self.report(nodes, id, token, &unstorable(&refusal.cause())).await;
+            answer = self.report(held, &unstorable(&refusal.cause())).await;
         }
         match answer {
-            Ok(task) => result.and(self.print(task).await),
+            Ok(task) => {
+                self.note_report(&task, &ended);
+                result.and(self.print(task).await)
+            }
             Err(error) => {
                 self.output.say(format!("cannot report the end of task {id}, so it may run again: {}", error.cause()));
                 result
             }
+        }
+    }
+
+    fn note_report(&self, task: &Task, ended: &Ended) {
+        self.has_saved_report.set(task.provisional);
+        if task.provisional && !task.offline && !matches!(ended, Ended::Done { .. }) {
+            self.awaits_voters.set(true);
+        }
+        // A worker that claims without a quorum has said so once, for all its offline tasks.
+        if task.provisional && !(task.offline && self.is_offline.get()) {
+            self.output.say(saved_report(task));
         }
     }
 
@@ -296,6 +390,7 @@ impl Worker<'_> {
                 (TASK, task.id.clone()),
                 (TASK_FENCING_TOKEN, holding.token().to_string()),
                 (ATTEMPT, task.attempt.to_string()),
+                (ATTEMPT_ID, task.attempt_id.clone().unwrap_or_default()),
                 (RESULTS_FILE, results.as_ref().map(|path| path.display().to_string()).unwrap_or_default()),
                 writes_variable(*writes_may_be_missing),
             ],
@@ -369,40 +464,18 @@ impl Worker<'_> {
     }
 
     /// A repeated report under the same token changes nothing. A worker that is stopping tries only once more.
-    async fn report(
-        &self,
-        nodes: &Failover,
-        id: &str,
-        token: u64,
-        ended: &Ended,
-    ) -> Result<Task, folkmoot_client::Error> {
-        let report = |client: Client| async move {
-            let tasks = client.tasks();
+    async fn report(&self, held: &HeldTask, ended: &Ended) -> Result<Task, folkmoot_client::Error> {
+        let report = || async move {
             match ended.clone() {
-                Ended::Done { result } => {
-                    tasks.complete(id, &TaskResult { attempt_id: None, token: Some(token), result }).await
-                }
-                Ended::Failed { error, retry } => {
-                    tasks.fail(id, &TaskFailure { attempt_id: None, token: Some(token), error, retry }).await
-                }
-                other => {
-                    tasks
-                        .give_back(
-                            id,
-                            &TaskGivenBack {
-                                attempt_id: None,
-                                token: Some(token),
-                                cancelled: other == Ended::Cancelled,
-                            },
-                        )
-                        .await
-                }
+                Ended::Done { result } => held.complete(result).await,
+                Ended::Failed { error, retry } => held.fail(error, retry).await,
+                other => held.give_back(other == Ended::Cancelled).await,
             }
         };
         tokio::select! {
             biased;
-            () = self.stopping() => nodes.each(DECISION_TIME, report).await,
-            answer = nodes.until(boot_time() + REPORT_TIME, DECISION_TIME, report) => answer,
+            () = self.stopping() => report().await,
+            answer = self.nodes.repeat(boot_time() + REPORT_TIME, &report) => answer,
         }
     }
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use folkmoot_client::{Answer, Body, Client, Deadline, Method, RequestOptions, Watch, WatchError, WatchOptions};
+use folkmoot_client::{Answer, Body, Client, Deadline, Method, RequestOptions, Route, Watch, WatchError, WatchOptions};
 use folkmoot_contract::Delivery;
 use folkmoot_mcp::{Events, Failure, Gateway, Reply, Request, WatchStep};
 use folkmoot_node::SessionToken;
@@ -75,9 +75,18 @@ impl OverHttp {
             lock_marks,
             ..RequestOptions::default()
         };
-        let Request { method, path, body, .. } = request;
-        let send = |client: Client| async move {
+        let Request { method, path, body, allows_provisional, .. } = request;
+        let send_once = |client: Client| async move {
             client.send(method.clone(), path, body.clone().map(Body::json), options).await
+        };
+        let send = |client: Client| async move {
+            match body.as_ref().filter(|_| *allows_provisional) {
+                Some(body) => {
+                    let route = Route::of(body["token"].as_u64(), body["attempt_id"].as_str());
+                    client.or_provisional(route, send_once).await
+                }
+                None => send_once(client).await,
+            }
         };
         // Cancel a waiting request when the client leaves. Other requests may finish, but this one would take a lock or
         // a task for a whole lease, and nobody would know the token.

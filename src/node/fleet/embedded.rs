@@ -15,7 +15,8 @@ use folkmoot_fleet::leases::{HostRenewer, LockError, NotRenewed, Renewer};
 use folkmoot_fleet::tasks::{self, Ended, Hold, TaskError, TaskSpec, TaskState, check_worker};
 use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_handles::backend::{
-    self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Reply, SearchPage, Stored, Write, lock_marks,
+    self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Renewal, Reply, SearchPage, Stored, Write,
+    lock_marks,
 };
 use folkmoot_handles::background::{Caller, InFlight, Operation, is_temporary, pause};
 use folkmoot_handles::{CollectionEvent, Handle, LockOptions, Query, WorkOptions, Written};
@@ -307,14 +308,16 @@ fn not_renewed(error: TaskError) -> NotRenewed {
 }
 
 impl Leased for EmbeddedLease {
-    fn renew(&self) -> BoxFuture<'_, Result<bool, NotRenewed>> {
+    fn renew(&self) -> BoxFuture<'_, Result<Renewal, NotRenewed>> {
         Box::pin(async move {
             let Some((id, hold)) = &self.task else {
-                return HostRenewer(self.node.clone()).renew(&self.grant.name, self.grant.token).await.map(|_| false);
+                HostRenewer(self.node.clone()).renew(&self.grant.name, self.grant.token).await?;
+                return Ok(Renewal { token: self.grant.fencing_token(), is_cancelled: false, is_provisional: false });
             };
             let renewed = Tasks::of(&self.node).0.renew(id, hold.clone()).await.map_err(not_renewed)?;
             note_contact(&self.node, &self.grant.holder, None);
-            Ok(renewed.cancel)
+            let token = renewed.grant.fencing_token();
+            Ok(Renewal { token, is_cancelled: renewed.cancel, is_provisional: renewed.provisional })
         })
     }
 

@@ -4,6 +4,7 @@ mod heal;
 mod libvirt;
 mod lock;
 mod nights;
+mod offline;
 mod qemu;
 mod queue;
 mod tools;

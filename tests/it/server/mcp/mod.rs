@@ -7,4 +7,5 @@ mod launch;
 mod leases;
 mod memory;
 mod observations;
+mod offline;
 mod sdk;
