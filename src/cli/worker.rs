@@ -69,6 +69,9 @@ pub enum WorkerCommand {
     /// Show a worker
     Show(Id),
     /// List the workers
+    ///
+    /// TASKS are those that run now. The last four columns count the attempts at the tasks that their queues still
+    /// keep, and the tasks that the worker has listed in heartbeats. A host includes its automatic workers.
     Ls {
         /// Only workers that are alive and accept new work
         #[arg(long)]
@@ -222,7 +225,8 @@ pub async fn worker(RemoteArgs { api, command }: RemoteArgs<WorkerCommand>, outp
         WorkerCommand::Show(Id { id }) => output.pretty(&workers.get(&id).await?),
         WorkerCommand::Ls { active, status, labels } => {
             let page = async |after| workers.list(active, status.clone(), labels.clone(), after).await;
-            let table = Table::new(["ID", "STATE", "TASKS", "CAPACITY"]).wrap(&[3]).if_empty("no workers");
+            let head = ["ID", "STATE", "TASKS", "CAPACITY", "STARTED", "FINISHED", "FAILED", "LOST"];
+            let table = Table::new(head).wrap(&[3]).if_empty("no workers");
             output.list(table, page, |_| false, cells).await
         }
         WorkerCommand::Assign { needs, labels, ranking, limit } => {
@@ -268,9 +272,13 @@ fn nobody(left_out: &BTreeMap<String, u64>) -> String {
     }
 }
 
-fn cells(Worker { worker, state }: &Worker) -> [String; 4] {
+fn cells(Worker { worker, state }: &Worker) -> Vec<String> {
     let drained = if worker.status == Status::Draining && !worker.alive { ", drained" } else { "" };
-    [worker.id.clone(), format!("{state}{drained}"), worker.running_tasks.len().to_string(), amounts(&worker.capacity)]
+    let running = worker.running_tasks.len().to_string();
+    let mut cells = vec![worker.id.clone(), format!("{state}{drained}"), running, amounts(&worker.capacity)];
+    let figures = [worker.tasks_started, worker.tasks_finished, worker.tasks_failed, worker.tasks_lost];
+    cells.extend(figures.map(|count| count.to_string()));
+    cells
 }
 
 fn amounts(resources: &Resources) -> String {

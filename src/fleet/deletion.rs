@@ -18,7 +18,7 @@ use folkmoot_core::engine::paxos::Decision;
 
 use crate::deciding::{DecideError, decide};
 use crate::host::{Host, read_fields};
-use crate::tasks::{self, Task, retention};
+use crate::tasks::{self, foreign_fields, retention};
 use crate::{capacity, runs, vms};
 
 /// True if the deletion of this document may need a decision.
@@ -40,7 +40,10 @@ pub fn plan<H: Host>(host: &H, address: &Address) -> Option<Decision> {
         Some(Decision { tests, set: vec![(field.to_owned(), None)], ..Decision::default() })
     };
     match address.collection() {
-        tasks::COLLECTION => retention::last_decision(host, &Task::of(address.id(), &fields, Vec::new())),
+        tasks::COLLECTION => {
+            let task = host.read_replica(|replica| foreign_fields::read(replica, address.id(), &fields, Vec::new()));
+            retention::last_decision(host, &task)
+        }
         vms::COLLECTION => vms::last_decision(host, address, &fields),
         runs::COLLECTION => clear(runs::FIELD),
         _ => clear(capacity::ESCROW),

@@ -34,6 +34,8 @@ impl Classified for WriteError {
             Self::Reserved { .. }
             | Self::Definition { .. }
             | Self::Prerequisites { .. }
+            | Self::TaskField { .. }
+            | Self::GateClosed { .. }
             | Self::UnknownClock { .. }
             | Self::Unrelated { .. }
             | Self::Plan { .. }

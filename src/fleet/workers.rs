@@ -8,7 +8,7 @@
 //! | `capacity` | `contested`, last writer wins | cores and memory change together |
 //! | `labels` | `map` | each label merges separately |
 //! | `running_tasks` | `orset` | reported by the worker itself |
-//! | `tasks_started`, `tasks_finished` | `pncounter` | increments on both sides of a partition add up |
+//! | `tasks_started`, `tasks_finished`, `listed_claims` | `pncounter` | increments on both sides of a partition add up: see [`figures`] |
 //! | [`HOST_METRICS`], `node` | `lww` | only the host's own node writes them: see [`measurements`] |
 //! | `automatic` | `lww` | a claim added the worker: see [`automatic`] |
 //! | `left_drained` | `lww` | the worker is still drained when it returns |
@@ -19,6 +19,7 @@
 
 pub mod automatic;
 mod drain;
+pub mod figures;
 pub mod measurements;
 pub mod metrics;
 
@@ -139,7 +140,7 @@ pub enum WorkerError {
 broken_as_write_error!(WorkerError);
 
 /// Reads a worker from its document. `alive` means that its heartbeat has not expired. The metrics stay empty,
-/// because their ages are not in the fields: see [`metrics::read`].
+/// because their ages are not in the fields: see [`metrics::read`]. Its claims are missing too: see [`figures`].
 pub fn worker_of(id: &str, fields: &Map<String, Json>, alive: bool) -> Worker {
     let integer = |field: &str| fields.get(field).and_then(Json::as_i64).unwrap_or_default();
     let labels = fields.get("labels").and_then(Json::as_object).into_iter().flatten();

@@ -7,6 +7,7 @@ use folkmoot_core::engine::write as engine;
 
 use super::deciding::DecideError;
 use super::host::Host;
+use super::tasks::{ATTEMPTS, OFFLINE, TaskError};
 
 /// The reason why the store refuses writes, or why it could not save a write.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -172,6 +173,24 @@ pub enum WriteError {
         /// The name of the field.
         field: &'static str,
     },
+    /// A plain write would change the attempts of a task, or whether it is an offline task.
+    #[error("a write cannot change `{field}` of {address}: {}; nothing was written", advice_on_task_field(field))]
+    TaskField {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+        /// The name of the field.
+        field: &'static str,
+    },
+    /// A write would make a task or a queue offline while members of version 0.5 may run.
+    #[error("{address} cannot be offline yet, and nothing was written: {}", TaskError::GateClosed)]
+    GateClosed {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+    },
     /// A plain write gives a task a clock that this node cannot confirm. A worker would wait for it in vain.
     #[error("`pushed_clock` of {address} names writes that this node lacks: leave the field out; nothing was written")]
     UnknownClock {
@@ -282,6 +301,16 @@ pub enum WriteError {
     /// The node has stopped, and a write that was under way may have been stored. Or it has no data yet.
     #[error(transparent)]
     Broken(#[from] Broken),
+}
+
+fn advice_on_task_field(field: &str) -> &'static str {
+    match field {
+        OFFLINE => {
+            "only the creation makes a task an offline task, so create a new one, or give your own field another name"
+        }
+        ATTEMPTS => "the nodes record the attempts there, so leave the field out, or give your own field another name",
+        _ => "an attempt of this task awaits the voters, so leave the field out",
+    }
 }
 
 fn fate_of_write(is_applied: bool) -> &'static str {

@@ -6,8 +6,8 @@
 //! | `queue`, `payload`, `priority`, `max_attempts`, `backoff_ms`, `created_ms` | written once, when the task is created | |
 //! | `after`, `earlier_results`, `from_ms` | written once; plain writes cannot change them | the tasks that must be done first |
 //! | `pushed_clock`, `ended_clock` | written once; decided by a quorum | the writes that the task [brings](crate::handover) |
-//! | `offline` | `flag`, written once | the task goes on without a quorum: see [`offline`] |
-//! | `attempts` | `map` of `lww` | the history, and the reports that await their [`settlement`] |
+//! | `offline` | `flag`, written once; plain writes cannot change it | the task goes on without a quorum: see [`offline`] |
+//! | `attempts` | `map` of `lww`; only the nodes write it | the history, and the reports that await their [`settlement`] |
 //! | `progress` | `lww` | written by one worker at a time |
 //! | `cancel` | `flag` | a request on either side of a partition is kept |
 //!
@@ -16,6 +16,7 @@
 //! the task at the same time. They have different tokens.
 
 pub mod attempts;
+pub mod foreign_fields;
 mod holding;
 pub mod offline;
 mod prerequisites;
@@ -23,6 +24,7 @@ pub(crate) mod queue;
 pub mod queue_index;
 pub mod retention;
 pub mod settlement;
+pub mod tally;
 mod task;
 pub mod workflow;
 
@@ -41,7 +43,7 @@ pub use queue::Queue;
 pub use queue_index::TaskFilter;
 pub use retention::{Retention, RetentionChange};
 use serde_json::{Map, Value as Json, json};
-pub use task::{Ended, Task, decision_of_backup, restored};
+pub use task::{ATTEMPT_ID, Ended, ROUND, Task, decision_of_backup, restored};
 pub use workflow::{Claim, Tasks};
 
 pub use super::name::NAME_MAX;

@@ -13,6 +13,7 @@ use folkmoot_core::engine::hooks::Mutant;
 
 use super::offline::Rivals;
 use super::prerequisites::{DependencyGraph, Edges, PrerequisiteCounts, PrerequisiteState};
+use super::tally::AttemptTally;
 use super::workflow::read;
 use super::{ATTEMPTS, Blocker, COLLECTION, Outcome, Task, TaskState, is_task};
 use crate::host::{FellBehind, Host, read_fields};
@@ -81,6 +82,7 @@ pub struct QueueIndex {
     held: BTreeSet<String>,
     /// The same tasks, by worker.
     held_by: BTreeMap<String, BTreeSet<String>>,
+    tally: AttemptTally,
     /// Tasks with a provisional entry. The value is true if its attempt has ended, so that the voters can settle it.
     unsettled: BTreeMap<String, bool>,
     /// Offline tasks with a running attempt, which need not be the one that holds the task.
@@ -238,7 +240,7 @@ impl QueueIndex {
     }
 
     fn read_all<H: Host>(&mut self, host: &H) {
-        (self.tasks, self.queues, self.graph) = Default::default();
+        (self.tasks, self.queues, self.graph, self.tally) = Default::default();
         self.cancel_requested.clear();
         self.with_leftovers.clear();
         self.held.clear();
@@ -282,6 +284,7 @@ impl QueueIndex {
     }
 
     fn index_attempts(&mut self, id: &str, task: Option<&Task>) {
+        self.tally.update(id, task.map_or(&[], |task| &task.attempts));
         self.unsettled.remove(id);
         self.running_offline.remove(id);
         self.remarkable.remove(id);
@@ -506,6 +509,11 @@ impl QueueIndex {
     /// The tasks that each worker holds.
     pub fn held_by(&self) -> &BTreeMap<String, BTreeSet<String>> {
         &self.held_by
+    }
+
+    /// The attempts of each worker.
+    pub fn tally(&self) -> &AttemptTally {
+        &self.tally
     }
 
     /// Tasks that are held by a worker.

@@ -7,7 +7,7 @@ pub use folkmoot_base::tasks::{ATTEMPT_ID, DECIDED, ENDED_CLOCK, PUSHED_CLOCK, R
 use folkmoot_core::engine::paxos::{Decision, Take};
 use serde_json::{Map, Value as Json, json};
 
-use super::{Attempt, FROM_MS, Outcome, TaskError, TaskState, check_worker};
+use super::{ATTEMPTS, Attempt, FROM_MS, Outcome, TaskError, TaskState, check_worker};
 
 /// The error of a task that its deletion has cancelled.
 const DELETED: &str = "the task was deleted";
@@ -298,6 +298,12 @@ pub fn restored(mut fields: Map<String, Json>, now_ms: u64) -> Map<String, Json>
     if task.expired.is_none() && fields.contains_key(FROM_MS) && fields.contains_key("created_ms") {
         fields.insert("created_ms".to_owned(), json!(task.created_ms.max(now_ms.min(task.not_before_ms))));
     }
+    let created_ms = fields.get("created_ms").and_then(Json::as_u64).unwrap_or_default();
+    for (key, entry) in fields.get_mut(ATTEMPTS).and_then(Json::as_object_mut).into_iter().flatten() {
+        if let Some(attempt) = Attempt::of_entry(key, entry) {
+            *entry = restored_attempt(attempt, &task, created_ms).to_entry();
+        }
+    }
     if task.state.is_held() {
         fields.remove("state");
         fields.remove("worker");
@@ -307,6 +313,17 @@ pub fn restored(mut fields: Map<String, Json>, now_ms: u64) -> Map<String, Json>
         };
     }
     fields
+}
+
+/// Adjusts an attempt of `task`, which is restored with a new `created_ms`. A provisional report still awaits its
+/// settlement, but an attempt that was running no longer holds the task.
+fn restored_attempt(mut attempt: Attempt, task: &Task, created_ms: u64) -> Attempt {
+    attempt.details.clock = None;
+    if attempt.details.task_ms == task.created_ms {
+        attempt.details.task_ms = created_ms;
+    }
+    attempt.provisional &= attempt.outcome != Outcome::Running;
+    attempt
 }
 
 /// Builds the quorum decision for a restored task. `here` contains the task's current fields in this cluster. If this

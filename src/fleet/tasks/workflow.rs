@@ -15,7 +15,7 @@ use super::settlement::foresee;
 use super::task::{ENDED_CLOCK, PUSHED_CLOCK};
 use super::{
     ATTEMPTS, Attempt, COLLECTION, EARLIER_RESULTS, Ended, Hold, OFFLINE, Task, TaskError, TaskSpec, TaskState,
-    fields_of, is_task, offline, task,
+    fields_of, foreign_fields, is_task, offline, task,
 };
 use crate::deciding::{DecideError, Decided, decide, read_decided};
 use crate::handover;
@@ -204,6 +204,9 @@ impl<H: Host> Tasks<H> {
         let take = Take { holder: worker.to_owned(), lease, request };
         self.settle_before_claim(id).await?;
         let attempt_id = self.host.read_replica(offline::check_gate).is_ok().then(|| self.new_attempt_id());
+        if attempt_id.is_some() {
+            foreign_fields::set_aside(&self.host, id)?;
+        }
         let plan = |task: &Task| task::claim(task, take.clone(), attempt_id.as_deref(), self.host.now().wall_ms);
         let (mut task, decided) = self.decide(id, plan).await?;
         let mut grant = decided.grant.ok_or(TaskError::Decide(QuorumError::Unknown.into()))?;
@@ -370,6 +373,7 @@ pub(super) fn read<H: Host>(host: &H, id: &str, fields: &Map<String, Json>, stal
 
 /// Like [`read`], but provisional attempts change nothing.
 pub(super) fn read_decided_part<H: Host>(host: &H, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Task {
+    let fields = &*host.read_replica(|replica| foreign_fields::without_foreign(replica, id, fields));
     let mut task = Task::of(id, fields, stale);
     if task.state == TaskState::Pending
         && let Some((field, delay_ms)) = task::delay(&task, fields)

@@ -10,7 +10,7 @@ use super::waiting::{tick, until_voter_with};
 use super::{UpkeepHost, WriteAges};
 use crate::partitions::evidence;
 use crate::tasks::queue_index::QueueIndex;
-use crate::tasks::{COLLECTION, DECIDED_AT_ONCE, Task, Tasks, retention};
+use crate::tasks::{COLLECTION, DECIDED_AT_ONCE, Task, Tasks, foreign_fields, retention};
 
 const EVERY: Duration = Duration::from_secs(1);
 
@@ -84,7 +84,7 @@ fn select(index: &QueueIndex, replica: &Replica, ages: &WriteAges, now: Now, lim
     });
     // A timer must not overrule a person who has to resolve a frozen conflict.
     due.filter(|(_, name)| replica.conflicts().frozen_in(name).next().is_none())
-        .filter_map(|(id, name)| Some(Task::of(id, &replica.view(&name)?.fields, Vec::new())))
+        .filter_map(|(id, name)| Some(foreign_fields::read(replica, id, &replica.view(&name)?.fields, Vec::new())))
         .take(limit)
         .collect()
 }

@@ -22,7 +22,9 @@ fn ranked(workers: &[Worker], taken: &BTreeMap<String, Resources>, needs: Resour
 fn every_field_of_a_worker_is_declared() {
     let schema = builtin(COLLECTION).unwrap();
     let more = ["status", "heartbeat", "capacity", "labels", "running_tasks", "tasks_started", "tasks_finished"];
-    for name in HOST_METRICS.into_iter().chain(more).chain(["node", automatic::FIELD, "left_drained"]) {
+    for name in
+        HOST_METRICS.into_iter().chain(more).chain(["node", automatic::FIELD, "left_drained", figures::LISTED_CLAIMS])
+    {
         assert!(schema.field(name).is_some(), "{name}");
     }
     assert!(schema.field("heartbeat").unwrap().ttl_ms.is_some());

@@ -32,7 +32,7 @@ impl Classified for WatchError {
         match self {
             Self::Expired { .. } | Self::Forgotten => ErrorKind::PositionExpired,
             Self::TooMany | Self::TooLarge => ErrorKind::Unavailable,
-            Self::NoCollection => ErrorKind::Invalid,
+            Self::NoCollection | Self::Filter(_) => ErrorKind::Invalid,
             Self::Broken(error) => error.error_kind(),
         }
     }

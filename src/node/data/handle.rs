@@ -53,7 +53,7 @@ pub struct DataNode {
     /// for the writes of this session.
     pub(super) session: Option<Arc<SessionToken>>,
     /// Who has sent the request, in the handle of one request.
-    pub(super) requester: Requester,
+    pub(crate) requester: Requester,
 }
 
 /// What the data layer keeps in memory outside the replica, such as the queues of writes, the filtered watches and the

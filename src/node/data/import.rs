@@ -104,7 +104,10 @@ pub(crate) async fn import_document(
         _ if is_task => tasks::restored(exported, node.wall_ms()),
         _ => exported,
     };
-    let decision = decision_of_backup(node, address, &wanted, &current_fields(node, address));
+    let here = current_fields(node, address);
+    let untouched = if is_task { fields_that_a_task_keeps(node, &wanted, &here) } else { BTreeSet::new() };
+    let mut decision = decision_of_backup(node, address, &wanted, &here);
+    decision.set.retain(|(field, _)| !untouched.contains(field));
     let request = node.new_request_id();
     let decide = || async {
         if decision.set.is_empty() {
@@ -123,7 +126,7 @@ pub(crate) async fn import_document(
         decided => decided?,
     }
     let wanted = with_grow_only_elements(node, address, wanted);
-    restore_document(node, address, &wanted, &BTreeSet::new(), None).await?;
+    restore_document(node, address, &wanted, &untouched, None).await?;
     // Decide again now that the document exists. This writes the decided fields into the document, even if the
     // voters have already deleted the first decision.
     decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
@@ -132,6 +135,26 @@ pub(crate) async fn import_document(
     let mut kept = differing_fields(&wanted, &here);
     kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_self_reported(field));
     Ok(kept)
+}
+
+/// The fields about attempts that the import of a task must not write. `here` is the task that this cluster has.
+fn fields_that_a_task_keeps(node: &DataNode, wanted: &Map<String, Json>, here: &Map<String, Json>) -> BTreeSet<String> {
+    let is_gate_open = node.read_replica(tasks::offline::check_gate).is_ok();
+    // A backup of version 0.5 can have any value under these names, and the voters must decide none that is malformed.
+    let is_decidable = |field: &str, fits: fn(&Json) -> bool| is_gate_open && wanted.get(field).is_none_or(fits);
+    let has_entries = wanted.get(tasks::ATTEMPTS).is_some_and(Json::is_object);
+    let is_offline = wanted.get(tasks::OFFLINE).is_some_and(|value| *value == true);
+    let has_own_history = here.contains_key("state") || here.contains_key(tasks::ATTEMPT_ID);
+    let kept = [
+        (tasks::ATTEMPTS, has_own_history || has_entries && !is_gate_open),
+        (tasks::OFFLINE, !here.is_empty() || is_offline && !is_gate_open),
+        (tasks::ATTEMPT_ID, !is_decidable(tasks::ATTEMPT_ID, Json::is_string)),
+        (
+            tasks::ROUND,
+            !is_decidable(tasks::ROUND, |round| round.as_u64().is_some_and(|it| (1..=u32::MAX.into()).contains(&it))),
+        ),
+    ];
+    kept.into_iter().filter(|(_, is_kept)| *is_kept).map(|(field, _)| field.to_owned()).collect()
 }
 
 pub(crate) fn current_fields(node: &DataNode, address: &Address) -> Map<String, Json> {
@@ -223,9 +246,10 @@ fn decision_of_backup(
     }
 }
 
-/// True if a field keeps its value in `here`, because a host or a worker owns it, or because it is a revocation.
+/// True if a field keeps its value in `here`, because a node, a host or a worker owns it, or it is a revocation.
 fn is_protected(address: &Address, field: &str, here: &Map<String, Json>) -> bool {
     match address.collection() {
+        tasks::COLLECTION if field == tasks::ATTEMPTS => here.contains_key(field),
         collection if !CollectionProperty::OwnFields.holds_for(collection) => false,
         vms::COLLECTION => vms::OF_ITS_HOST.contains(&field) && vms::has_host(here),
         // A heartbeat or a metric from a backup would look fresh.

@@ -13,6 +13,7 @@ use serde_json::{Map, Value as Json};
 use super::conflicts::COLLECTION;
 
 use super::read::{DetachedDocument, ResolvedDocument};
+use super::write::task_fields::{is_task, keep_protected_fields};
 use super::write::{DocumentWrite, IfMatch, Missing, WriteBody, WriteError};
 use crate::data::DataNode;
 
@@ -162,9 +163,15 @@ fn to_plain_write(
         WriteBody::Edits(edits) if hides_copies && edits.iter().any(|edit| edit.field() == tasks::EARLIER_RESULTS) => {
             return Err(WriteError::Prerequisites { index, address: address.clone(), field: tasks::EARLIER_RESULTS });
         }
-        WriteBody::Put(mut fields) if hides_copies => {
-            fields.remove(tasks::EARLIER_RESULTS);
-            WriteBody::Put(fields)
+        WriteBody::Put(mut fields) if is_task(address) => {
+            fields.retain(|field, _| !hides_copies || field != tasks::EARLIER_RESULTS);
+            let now = if exists && earlier != EarlierInTransaction::Deleted { shown() } else { None };
+            let kept = keep_protected_fields(fields, now.map_or(&Map::new(), |resolved| &resolved.view.fields));
+            WriteBody::Put(kept.ok_or_else(|| WriteError::TaskField {
+                index,
+                address: address.clone(),
+                field: tasks::ATTEMPTS,
+            })?)
         }
         WriteBody::Put(fields) if exists && address.collection() == vms::COLLECTION => {
             WriteBody::Put(vms::keep_host_fields(fields, shown().map_or(&Map::new(), |resolved| &resolved.view.fields)))

@@ -1,7 +1,8 @@
 //! What the data layer must know about the sender of a request.
 //!
 //! A task stores copies of the results of its prerequisites, and an access token can cover a task without covering its
-//! prerequisites. So the handle of such a request reads tasks without these copies. This happens below all reads,
+//! prerequisites. So the handle of such a request reads the documents of tasks without these copies, and without the
+//! entries of their attempts, which name the provisional results that a worker has used. This happens below all reads,
 //! searches, watches, patches and the history, so that none of them has to remember it.
 
 use std::borrow::Cow;
@@ -10,10 +11,13 @@ use std::sync::Arc;
 use folkmoot_contract::Scope;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Document, path};
-use folkmoot_fleet::tasks::{self, EARLIER_RESULTS};
+use folkmoot_fleet::tasks::{self, ATTEMPTS, EARLIER_RESULTS};
 
 use super::write::RequestLocks;
 use crate::ResolvedDocument;
+
+/// The fields of a task that tell of its prerequisites.
+const HIDDEN: [&str; 2] = [EARLIER_RESULTS, ATTEMPTS];
 
 /// The sender of a request. The default stands for the node itself, or for the program that embeds it.
 #[derive(Clone, Debug, Default)]
@@ -37,13 +41,13 @@ impl Requester {
 
     /// True if the requester must not see the values of this field, or of this key of a field.
     pub fn hides(&self, name: &str, register: &str) -> bool {
-        self.hides_copied_results(name) && path::field(register) == EARLIER_RESULTS
+        self.hides_copied_results(name) && HIDDEN.contains(&&*path::field(register))
     }
 
     /// Returns the document without what the requester must not see.
     pub(crate) fn redact(&self, name: &str, mut resolved: ResolvedDocument) -> ResolvedDocument {
         if self.hides_copied_results(name) {
-            resolved.view.fields.remove(EARLIER_RESULTS);
+            resolved.view.fields.retain(|field, _| !HIDDEN.contains(&field.as_str()));
             resolved.view.siblings.retain(|register, _| !self.hides(name, register));
         }
         resolved
@@ -53,7 +57,7 @@ impl Requester {
     pub(crate) fn redact_stored<'a>(&self, name: &str, stored: &'a Document) -> Cow<'a, Document> {
         let mut redacted = Cow::Borrowed(stored);
         if self.hides_copied_results(name) {
-            for cell in stored.cells_of(EARLIER_RESULTS) {
+            for cell in HIDDEN.into_iter().flat_map(|field| stored.cells_of(field)) {
                 _ = redacted.to_mut().put(cell.key, &[]);
             }
         }

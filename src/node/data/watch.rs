@@ -97,6 +97,9 @@ pub enum WatchError {
     /// The prefix of a filtered watch names no collection.
     #[error("a filtered watch needs the name of one collection, such as `vms`, or a prefix such as `vms/eu-`")]
     NoCollection,
+    /// The filter names a field that the documents do not store.
+    #[error("error in `where`, {0}")]
+    Filter(#[from] folkmoot_core::query::QueryError),
     /// The filtered watches of the node hold too many documents.
     #[error(
         "the filtered watches of this node are at or near their limit of {WATCHED_MAX} documents: use a narrower filter"

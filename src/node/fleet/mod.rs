@@ -19,6 +19,7 @@ mod task_waits;
 pub mod tasks;
 mod vm_status;
 pub(crate) mod vms;
+mod worker_figures;
 pub(crate) mod workers;
 
 /// Holds the handles of those built-in applications that keep state in memory, such as the cache and service discovery,

@@ -27,7 +27,7 @@ impl Vms {
 
     /// Fails if the VM would not fit on the worker, after all VMs that are on their way there.
     pub(super) fn check_room(&self, vm: &Vm, to: &str) -> Result<(), VmError> {
-        let (Some(size), Ok(worker)) = (vm.size, Workers::of(&self.0.host).get(to)) else { return Ok(()) };
+        let (Some(size), Ok(worker)) = (vm.size, Workers::of(&self.0.host).without_figures(to)) else { return Ok(()) };
         let mut room = self.room_on(&worker, vm);
         for (id, resolved) in self.0.host.documents(COLLECTION, None).filter(|(id, _)| *id != vm.id) {
             let other = Vm::of(&id, &resolved.view.fields, Vec::new());

@@ -105,7 +105,7 @@ impl<'a> VmStatusReader<'a> {
 
     /// The worker with the beginning of its silence, unless something suggests that it still runs the VM.
     fn silence(&mut self, vm: &vms::Vm, worker: &str) -> Option<(String, Option<u64>)> {
-        let known = Workers::of(self.node).get(worker).ok();
+        let known = Workers::of(self.node).without_figures(worker).ok();
         let (is_lost, since_ms) = self.node.read_replica(|replica| {
             let holders =
                 PresenceFields::WORKER.heartbeat_receivers(replica, &format!("{}/{worker}", workers::COLLECTION));
@@ -125,7 +125,8 @@ impl<'a> VmStatusReader<'a> {
 
     /// A worker that never registered sends no heartbeats for its VMs. Only its lease shows that it is gone.
     fn is_unreachable(&mut self, host: &str) -> bool {
-        let is_silent = || Workers::of(self.node).get(host).is_ok_and(|worker| !worker.alive && !worker.automatic);
+        let is_silent =
+            || Workers::of(self.node).without_figures(host).is_ok_and(|worker| !worker.alive && !worker.automatic);
         *self.unreachable.entry(host.to_owned()).or_insert_with(is_silent)
     }
 }

@@ -195,7 +195,7 @@ impl Vms {
         worker: &str,
         token: FencingToken,
     ) -> Result<VmStop, VmError> {
-        let is_silent = !Workers::of(&self.0.host).get(worker).is_ok_and(|worker| worker.alive);
+        let is_silent = !Workers::of(&self.0.host).without_figures(worker).is_ok_and(|worker| worker.alive);
         self.0.report_stop(caller, id, worker, token.get(), is_silent).await
     }
 

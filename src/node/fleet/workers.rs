@@ -17,8 +17,8 @@ use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_fleet::workers::metrics::{Ranking, Summary, rank};
 use folkmoot_fleet::workers::{
     Assignment, COLLECTION, HOST_METRICS, Needs, Resources, STATES, Selector, Status, Withheld, Worker, WorkerError,
-    WorkerSpec, assign, change_status, check_takes_work, heartbeat, leave, measurements, metrics, register, update,
-    worker_of,
+    WorkerSpec, assign, change_status, check_takes_work, figures, heartbeat, leave, measurements, metrics, register,
+    update, worker_of,
 };
 use folkmoot_fleet::{Host, vms};
 
@@ -30,6 +30,7 @@ use crate::fleet::capacity::Capacities;
 use crate::fleet::presence::Heartbeat;
 use crate::fleet::tasks::Tasks;
 use crate::fleet::vms::Vms;
+use crate::fleet::worker_figures::WorkerFigures;
 
 /// The maximum number of workers or VMs that one request reads. This is ten times the size of the largest cluster so
 /// far.
@@ -89,7 +90,7 @@ impl Workers {
     pub async fn update(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, Error> {
         update(None, spec)?;
         free_worker_name(&self.node, id, false).await?;
-        self.get(id)?;
+        self.without_figures(id)?;
         self.change_limits(id, spec).await?;
         self.edit(id, |worker| update(Some(worker), spec)).await
     }
@@ -113,10 +114,16 @@ impl Workers {
         let address = address(id)?;
         let now_ms = self.node.wall_ms();
         let beat = Heartbeat::new(&self.node, PresenceFields::WORKER, &address);
-        if running.is_some() {
-            return self.edit(id, |worker| Ok(beat.record(heartbeat(worker, running, now_ms)?))).await;
+        if let Some(running) = running {
+            let tasks = Tasks::of(&self.node).0;
+            let edits = |worker: &Worker| {
+                let mut edits = heartbeat(worker, Some(running), now_ms)?;
+                edits.extend(tasks.with_index(|index| figures::count_listed_claims(worker, running, index.tally())));
+                Ok(beat.record(edits))
+            };
+            return self.edit(id, edits).await;
         }
-        let edits = beat.record(heartbeat(&self.get(id)?, None, now_ms)?);
+        let edits = beat.record(heartbeat(&self.without_figures(id)?, None, now_ms)?);
         Ok(self.node.write(vec![DocumentWrite::edit(address.clone(), edits)], Durability::Memory).await?)
     }
 
@@ -153,7 +160,7 @@ impl Workers {
     #[doc(hidden)]
     pub fn metrics(&self, labels: &Selector) -> Result<BTreeMap<String, Summary>, Error> {
         let filter = WorkerFilter { labels: labels.clone(), ..WorkerFilter::default() };
-        Ok(metrics::summarize(&self.list(&filter, None, SCANNED_MAX)?.0))
+        Ok(metrics::summarize(&self.list_without_figures(&filter)?))
     }
 
     /// Gives a worker no new tasks, VMs or reservations. It keeps those that it has: see [`Workers::work`].
@@ -162,7 +169,7 @@ impl Workers {
         // A host without a node is known only through its workers.
         let is_on_it =
             |(name, resolved): (String, ResolvedDocument)| self.worker(&name, &resolved).hosts().any(|host| host == id);
-        if self.get(id).is_err() && self.node.documents(COLLECTION, None).any(is_on_it) {
+        if self.document(id).is_err() && self.node.documents(COLLECTION, None).any(is_on_it) {
             record_implicit_heartbeat(
                 &self.node,
                 ImplicitHeartbeat { worker: id, host: None, node: None, may_write: true },
@@ -187,7 +194,7 @@ impl Workers {
 
     /// Counts the tasks and VMs that a worker has. A host also has those of its automatic workers.
     pub fn work(&self, id: &str) -> Result<WorkerWork, Error> {
-        self.get(id)?;
+        self.without_figures(id)?;
         let stale = !self.node.read_replica(|replica| replica.membership().is_up_to_date_with_quorum(self.node.now()));
         let mut names = BTreeSet::new();
         let mut tasks = BTreeSet::new();
@@ -219,10 +226,19 @@ impl Workers {
 
     /// The worker as this node knows it.
     pub fn get(&self, id: &str) -> Result<Worker, Error> {
-        let resolved = self.node.read(&address(id)?)?.document;
-        Ok(resolved
-            .map(|resolved| self.with_metrics(self.with_claims(id, &resolved), &resolved))
-            .ok_or_else(|| WorkerError::NotFound(id.to_owned()))?)
+        let resolved = self.document(id)?;
+        let worker = self.with_metrics(self.with_claims(id, &resolved), &resolved);
+        Ok(WorkerFigures::of(&self.node).add_to(worker, &resolved.view.fields))
+    }
+
+    /// Like [`Workers::get`], but without the counts of its tasks, for which a host needs a pass over all workers.
+    pub(crate) fn without_figures(&self, id: &str) -> Result<Worker, Error> {
+        let resolved = self.document(id)?;
+        Ok(self.with_metrics(self.with_claims(id, &resolved), &resolved))
+    }
+
+    fn document(&self, id: &str) -> Result<ResolvedDocument, Error> {
+        Ok(self.node.read(&address(id)?)?.document.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?)
     }
 
     /// Reads a worker from its document. The worker is alive while a node gets its heartbeats.
@@ -276,6 +292,20 @@ impl Workers {
         after: Option<&str>,
         limit: usize,
     ) -> Result<(Vec<Worker>, Option<String>), Error> {
+        self.page(filter, after, limit, Some(&WorkerFigures::of(&self.node)))
+    }
+
+    fn list_without_figures(&self, filter: &WorkerFilter) -> Result<Vec<Worker>, Error> {
+        Ok(self.page(filter, None, SCANNED_MAX, None)?.0)
+    }
+
+    fn page(
+        &self,
+        filter: &WorkerFilter,
+        after: Option<&str>,
+        limit: usize,
+        figures: Option<&WorkerFigures>,
+    ) -> Result<(Vec<Worker>, Option<String>), Error> {
         Ok(self.node.if_intact(|| {
             let mut found = Vec::new();
             let mut last = after.map(str::to_owned);
@@ -285,7 +315,13 @@ impl Workers {
                 if scanned == SCANNED_MAX || is_wanted && found.len() == limit {
                     return (found, last);
                 }
-                found.extend(is_wanted.then(|| self.with_metrics(worker, &resolved)));
+                if is_wanted {
+                    let worker = self.with_metrics(worker, &resolved);
+                    found.push(match figures {
+                        Some(figures) => figures.add_to(worker, &resolved.view.fields),
+                        None => worker,
+                    });
+                }
                 last = Some(id);
             }
             (found, None)
@@ -302,7 +338,7 @@ impl Workers {
     /// also says why the other workers were rejected. VMs and reservations reduce the free capacity. Nothing is
     /// reserved: two requests at the same time may get the same worker.
     pub fn assign(&self, needs: &Needs, limit: usize) -> Result<Assignment, Error> {
-        let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
+        let workers = self.list_without_figures(&WorkerFilter::default())?;
         Ok(assign(&workers, &self.node.if_intact(|| self.used_resources())?, needs, limit)?)
     }
 
@@ -312,7 +348,7 @@ impl Workers {
         if HOST_METRICS.contains(&ranking.metric.as_str()) {
             self.fetch_measurements().await;
         }
-        let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
+        let workers = self.list_without_figures(&WorkerFilter::default())?;
         let mut assignment = assign(&workers, &self.node.if_intact(|| self.used_resources())?, needs, SCANNED_MAX)?;
         rank(ranking, &mut assignment, &workers, rand::random())?;
         assignment.candidates.truncate(limit);

@@ -245,6 +245,7 @@ impl From<WatchError> for Problem {
                 Self::new(Kind::PositionExpired, format!("{error}. {advice}"))
             }
             WatchError::NoCollection => Self::new(Kind::BadParameter, error.to_string()).with("parameter", "prefix"),
+            WatchError::Filter(error) => FindError::Query { part: "where", error: error.clone() }.into(),
             WatchError::Broken(_) => Self::new(Kind::NotReady, error.to_string()),
             WatchError::TooLarge => Self::new(Kind::Busy, error.to_string()),
             _ => Self::new(Kind::Internal, error.to_string()),
@@ -319,6 +320,8 @@ impl From<WriteError> for Problem {
             },
             WriteError::Reserved { .. }
             | WriteError::Prerequisites { .. }
+            | WriteError::TaskField { .. }
+            | WriteError::GateClosed { .. }
             | WriteError::UnknownClock { .. }
             | WriteError::Unrelated { .. } => Self::new(Kind::DoesNotFit, said),
             WriteError::Definition { address, error, .. } => of_definition(address.collection(), &error, said),

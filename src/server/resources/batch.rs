@@ -71,6 +71,8 @@ fn index_of(error: &WriteError) -> Option<usize> {
         | WriteError::Frozen { index, .. }
         | WriteError::Reserved { index, .. }
         | WriteError::Prerequisites { index, .. }
+        | WriteError::TaskField { index, .. }
+        | WriteError::GateClosed { index, .. }
         | WriteError::UnknownClock { index, .. }
         | WriteError::Unrelated { index, .. }
         | WriteError::NotDeleted { index, .. }

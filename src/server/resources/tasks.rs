@@ -218,8 +218,11 @@ async fn read(req: ApiRequest) -> HandlerResult<Task> {
     Ok(shown(&req, req.node.tasks().get_with_writes(req.name()).await?))
 }
 
-/// Leaves out the states of the prerequisites that the caller may not read.
+/// Leaves out the states of the prerequisites that the caller may not read, and whether their results were overruled.
 fn shown(req: &ApiRequest, mut task: Task) -> Task {
+    if task.attempts.iter().any(|attempt| attempt.input_lost) && check_readable(req, &task.after).is_err() {
+        task.attempts.iter_mut().for_each(|attempt| attempt.input_lost = false);
+    }
     task.blocked_by.retain(|blocker| check_readable(req, [&blocker.id]).is_ok());
     task
 }

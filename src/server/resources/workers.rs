@@ -125,10 +125,12 @@ async fn list(req: ApiRequest) -> HandlerResult<WorkerPage> {
 
 async fn read(req: ApiRequest) -> HandlerResult<Worker> {
     let workers = req.node.workers();
-    if workers.get(req.name())?.node.is_some_and(|node| node != req.node.id().to_string()) {
+    let mut worker = workers.get(req.name())?;
+    if worker.node.as_ref().is_some_and(|node| *node != req.node.id().to_string()) {
         workers.fetch_measurements().await;
+        worker = workers.get(req.name())?;
     }
-    Ok(Worker::from(workers.get(req.name())?))
+    Ok(Worker::from(worker))
 }
 
 async fn own(req: ApiRequest) -> HandlerResult<OwnWorker> {

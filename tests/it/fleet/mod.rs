@@ -12,6 +12,8 @@ pub mod offline;
 pub mod prerequisites;
 pub mod retention;
 pub mod services;
+pub mod task_fields;
 pub mod tasks;
 pub mod vms;
+pub mod worker_figures;
 pub mod workers;

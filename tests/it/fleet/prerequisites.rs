@@ -70,12 +70,12 @@ async fn unknown_circular_and_changed_prerequisites_are_refused() {
 }
 
 /// The header of a token that may write the tasks `a-*`.
-async fn limited_bearer(http: &Http) -> String {
+pub(super) async fn limited_bearer(http: &Http) -> String {
     let issued = http.post("/v1/tokens", json!({ "name": "a", "role": "write", "collections": ["tasks/a-*"] })).await;
     format!("Bearer {}", issued.ok()["secret"].as_str().unwrap())
 }
 
-fn backup(id: &str, fields: Value) -> Value {
+pub(super) fn backup(id: &str, fields: Value) -> Value {
     json!({ "documents": [{ "collection": "tasks", "id": id, "fields": fields }] })
 }
 

@@ -80,6 +80,7 @@ impl FilteredWatchSpec {
             None => (names.start(), ""),
         };
         check_collection(collection).map_err(|_| WatchError::NoCollection)?;
+        crate::data::find::refuse_unstored(collection, filter.text(), filter.mentions())?;
         let prefix = format!("{collection}/{start}");
         // `vms` and `vms/` are the same watch, and can resume each other.
         let names = if names.has_star() { names } else { NamePattern::new(&format!("={prefix}")) };

@@ -57,8 +57,8 @@ pub(super) fn has_default(collection: &str, path: &FieldPath) -> bool {
 fn default_of(collection: &str, field: &str) -> Option<Json> {
     match (collection, field) {
         (tasks::COLLECTION, "state") => Some(json!(TaskState::Pending)),
-        (tasks::COLLECTION, "attempt") => Some(json!(0)),
-        (tasks::COLLECTION, "cancel") => Some(json!(false)),
+        (tasks::COLLECTION, "attempt" | "round") => Some(json!(0)),
+        (tasks::COLLECTION, "cancel" | "offline") => Some(json!(false)),
         _ => None,
     }
 }

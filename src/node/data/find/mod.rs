@@ -3,7 +3,7 @@
 //! `request` has [`Query`] and [`Node::find`](crate::Node::find). `scan` visits the documents that match, with an
 //! index if there is one. `search` makes a page from them, and `sorted` makes a page in the order of field values.
 //! `cursors` keeps that order between pages. `validation` detects typos and wrong types. `scheduler` shares the
-//! threads. `defaults` supplies the values that a task does not store.
+//! threads. `defaults` supplies the values that a task does not store, and `unstored` refuses those of a worker.
 //!
 //! `nearest` finds documents by their embeddings. `matrix` keeps a compressed copy of them.
 //!
@@ -23,6 +23,7 @@ mod search;
 mod sorted;
 #[cfg(test)]
 mod tests;
+mod unstored;
 mod validation;
 
 pub(crate) use defaults::{WithDefaults, WithFormerNames};
@@ -34,3 +35,4 @@ pub use request::{FindError, Found, Paging, Query, check_filter};
 pub(crate) use scheduler::{
     SearchPermit, SharedSearchState, free_search_memory, run_on_search_thread, run_on_watch_thread,
 };
+pub(crate) use unstored::refuse_unstored;

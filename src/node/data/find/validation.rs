@@ -8,7 +8,7 @@ use folkmoot_core::document::view::field_names;
 use folkmoot_core::query::{Column, FieldMention, FieldPath, Filter, QueryError, shorthands};
 
 use super::scan::SearchScan;
-use super::{FindError, Query};
+use super::{FindError, Query, unstored};
 
 /// An error lists the fields of this many documents.
 const SAMPLE_DOCUMENTS: usize = 256;
@@ -45,21 +45,45 @@ impl SearchScan<'_> {
         if select.iter().enumerate().any(|(n, column)| select[..n].iter().any(|it| it.path.overlaps(&column.path))) {
             return Err(FindError::Combination("`select` has a field twice, or a field and its member: remove one"));
         }
-        Ok(QueryColumns { sort, select, count_by })
+        let columns = QueryColumns { sort, select, count_by };
+        self.check_stored(query, &columns)?;
+        Ok(columns)
     }
 
-    /// Fails if a bare name is neither in the schema nor in any document. Usually the first document has all names.
-    /// If there are no documents, it accepts all names, because the result is empty anyway.
-    pub fn check_names(&self, query: &Query, columns: &QueryColumns) -> Result<(), FindError> {
+    /// Refuses the fields of which the documents have only a part, or warns if the query insists on them.
+    fn check_stored(&self, query: &Query, columns: &QueryColumns) -> Result<(), FindError> {
+        for (part, text, mention) in self.mentions(query, columns) {
+            unstored::refuse_unstored(self.collection, text.as_deref().unwrap_or_default(), [mention])
+                .map_err(|error| FindError::Query { part, error })?;
+        }
+        let listed = [&columns.sort, &columns.select, &columns.count_by].into_iter().flatten();
+        let fields = self.filter.iter().flat_map(Filter::fields).chain(listed.filter_map(|column| column.path.field()));
+        self.warning.replace(unstored::warning(self.collection, fields));
+        Ok(())
+    }
+
+    /// The bare names in a query, each with the name and the text of its part.
+    fn mentions<'q>(
+        &'q self,
+        query: &'q Query,
+        columns: &'q QueryColumns,
+    ) -> Vec<(&'static str, &'q Option<String>, &'q FieldMention)> {
         let in_filter = self.filter.iter().flat_map(Filter::mentions).map(|mention| ("where", &query.filter, mention));
-        let mut unknown: Vec<(&'static str, &Option<String>, &FieldMention)> = in_filter.collect();
+        let mut mentions = Vec::from_iter(in_filter);
         for (part, text, columns) in [
             ("sort", &query.sort, &columns.sort),
             ("select", &query.select, &columns.select),
             ("count_by", &query.count_by, &columns.count_by),
         ] {
-            unknown.extend(columns.iter().filter_map(|column| Some((part, text, column.mention.as_ref()?))));
+            mentions.extend(columns.iter().filter_map(|column| Some((part, text, column.mention.as_ref()?))));
         }
+        mentions
+    }
+
+    /// Fails if a bare name is neither in the schema nor in any document. Usually the first document has all names.
+    /// If there are no documents, it accepts all names, because the result is empty anyway.
+    pub fn check_names(&self, query: &Query, columns: &QueryColumns) -> Result<(), FindError> {
+        let mut unknown = self.mentions(query, columns);
         let declared = self.declared();
         let schema = self.node.schema_of(self.collection);
         unknown.retain(|(_, _, mention)| !declared.contains(schema.current_name(&mention.field)));

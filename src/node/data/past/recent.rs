@@ -85,7 +85,7 @@ fn is_bookkeeping(collection: &str) -> bool {
         || [workers::COLLECTION, capacity::COLLECTION, services::COLLECTION, services::INSTANCES].contains(&collection)
 }
 
-/// The tokens and clocks with which the nodes protect the runs of VMs and tasks.
+/// The tokens, clocks and records with which the nodes protect the runs of VMs and tasks.
 fn is_internal_field(collection: &str, field: &str) -> bool {
     match collection {
         vms::COLLECTION => ["running_under", "supervised_under"].contains(&field),
@@ -93,6 +93,9 @@ fn is_internal_field(collection: &str, field: &str) -> bool {
             "pushed_clock",
             "ended_clock",
             "ended_under",
+            tasks::ATTEMPTS,
+            tasks::ATTEMPT_ID,
+            tasks::ROUND,
             tasks::EARLIER_RESULTS,
             "agent_present_at",
             "agent_heartbeat",

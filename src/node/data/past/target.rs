@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::{Address, DocumentView, Field, Schema};
+use folkmoot_fleet::tasks::{Outcome, Task};
 use folkmoot_fleet::{tasks, vms, workers};
 use serde_json::{Map, Value as Json};
 
@@ -48,7 +49,8 @@ impl PastAndLive<'_> {
             (None, Some(live)) if live.fields.keys().any(|field| self.omitted.contains(field)) => {
                 Some("not deleted, because it has fields without history")
             }
-            (Some(past), None) if collection == tasks::COLLECTION && past.fields.contains_key("state") => {
+            (None, Some(live)) if self.is_task() && has_attempts(live) => Some("not deleted, because the task has run"),
+            (Some(past), None) if self.is_task() && (past.fields.contains_key("state") || has_succeeded(past)) => {
                 Some("not created, because the task would run again")
             }
             _ => None,
@@ -90,13 +92,19 @@ impl PastAndLive<'_> {
                 "only the worker can change the field",
             ),
             (tasks::OF_PREREQUISITES.contains(&name.as_str()) && self.has_prerequisites(), "it is set at the creation"),
+            (name == tasks::OFFLINE && self.is_task() && self.live.is_some(), "it is set at the creation"),
+            (name == tasks::ATTEMPTS && self.is_task(), "only the nodes record attempts"),
         ];
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
     }
 
+    fn is_task(&self) -> bool {
+        self.address.collection() == tasks::COLLECTION
+    }
+
     /// The past version may be an earlier task with the same id.
     fn has_prerequisites(&self) -> bool {
-        let is_live_task = self.address.collection() == tasks::COLLECTION && self.live.is_some();
+        let is_live_task = self.is_task() && self.live.is_some();
         is_live_task && self.views().any(|view| view.fields.contains_key(tasks::AFTER))
     }
 
@@ -107,6 +115,16 @@ impl PastAndLive<'_> {
     fn views(&self) -> impl Iterator<Item = &DocumentView> {
         self.past.into_iter().chain(self.live)
     }
+}
+
+/// An offline task can have attempts before the voters have decided anything about it.
+fn has_attempts(task: &DocumentView) -> bool {
+    !Task::of("", &task.fields, Vec::new()).attempts.is_empty()
+}
+
+fn has_succeeded(task: &DocumentView) -> bool {
+    let attempts = Task::of("", &task.fields, Vec::new()).attempts;
+    attempts.iter().any(|attempt| attempt.outcome == Outcome::Done && !attempt.of_other_task)
 }
 
 /// The value closest to `past` that a write can give a field that now has the value `live`.

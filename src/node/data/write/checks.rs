@@ -19,6 +19,7 @@
 //! | `to_engine_write` | a precondition fails | |
 //! | `check_ops` | it lists a VM as stopped that a worker holds | all but `Client` |
 //! | | it changes what a task waits for, or invents its clock | all but `Client` and `Forced` |
+//! | | it changes a task's `attempts` or `offline`, or sets `offline` too early | all but `Client` and `Forced` |
 //! | | it lets a task wait for one that the requester may not read | `Upkeep` |
 //! | | it creates a built-in document without a built-in field | all but `Client` and `Forced` |
 //!
@@ -31,6 +32,7 @@ use folkmoot_core::document::collections::{self, CollectionProperty};
 use folkmoot_core::document::{Edit, PlanError};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::presence::changes_only_presence;
+use folkmoot_fleet::tasks::ATTEMPTS;
 use folkmoot_fleet::vms::Vms;
 
 use super::apply::Transaction;
@@ -61,6 +63,13 @@ pub(crate) enum WriteOrigin {
     Owner,
     /// An owner that keeps the node's own records, or removes old documents. A frozen field does not stop it.
     Upkeep,
+}
+
+impl WriteOrigin {
+    /// True for a *plain* write, which a client or an embedding program composes itself.
+    pub(super) fn is_client(self) -> bool {
+        matches!(self, Self::Client | Self::Forced)
+    }
 }
 
 impl Transaction {
@@ -124,11 +133,18 @@ pub(super) fn check_values(writes: &[DocumentWrite]) -> Result<(), WriteError> {
 
 /// Reads the replica, so the caller must not hold its lock.
 pub(super) fn check_request(node: &DataNode, origin: WriteOrigin, writes: &[DocumentWrite]) -> Result<(), WriteError> {
-    if !matches!(origin, WriteOrigin::Client | WriteOrigin::Forced) {
+    if !origin.is_client() {
         return Ok(());
     }
     writes.iter().enumerate().try_for_each(|(index, write)| {
         check_client_write(node, index, &write.address, (&write.body).into())?;
+        // An edit that finds its value in place makes no op, and its success would reveal the hidden value.
+        if let WriteBody::Edits(edits) = &write.body
+            && node.requester.hides(write.address.as_str(), ATTEMPTS)
+            && edits.iter().any(|edit| edit.field() == ATTEMPTS)
+        {
+            return Err(WriteError::TaskField { index, address: write.address.clone(), field: ATTEMPTS });
+        }
         check_schema_change(node, index, &write.address, (&write.body).into())
     })
 }

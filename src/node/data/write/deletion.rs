@@ -1,6 +1,8 @@
 //! Keeps the decisions about a deleted task, VM, job or capacity away from the next one with its name. The voters
 //! [decide before the deletion](folkmoot_fleet::deletion), so a deletion that needs them fails without a quorum.
 
+use std::collections::BTreeSet;
+
 use folkmoot_core::document::{Address, Edit, builtin};
 use folkmoot_fleet::tasks::{self, DECIDED_AT_ONCE, Tasks, retention};
 use folkmoot_fleet::{Host, deletion, vms};
@@ -11,6 +13,7 @@ use serde_json::Value as Json;
 
 use super::apply::Transaction;
 use super::decision::{DecideError, Decision};
+use super::task_fields::{add_default_of_queue, is_task};
 use super::{DocumentWrite, Missing, WriteBody, WriteError};
 use crate::data::DataNode;
 
@@ -32,12 +35,18 @@ pub(super) async fn ask_voters(node: &DataNode, transaction: &mut Transaction) -
     decide_deletions(node, transaction).await?;
     let mut restored = Vec::new();
     let mut creations = Vec::new();
+    let mut deleted = BTreeSet::new();
+    let is_plain = transaction.origin.is_client();
     for write in transaction.writes.iter_mut().filter(|it| is_task(&it.address)) {
         let is_missing = !node.read_replica(|replica| replica.state().is_visible(write.address.as_str()));
+        let gets_default = is_plain && (is_missing || deleted.contains(&write.address));
         match write.body {
+            WriteBody::Delete => _ = deleted.insert(write.address.clone()),
             WriteBody::Restore(_) if is_missing => restored.push(write.address.clone()),
-            WriteBody::Put(_) => creations.push(mark_as_new(node, write)),
-            _ if is_missing && write.missing == Missing::Create => creations.push(mark_as_new(node, write)),
+            WriteBody::Put(_) => creations.push(mark_as_new(node, write, gets_default)),
+            _ if is_missing && write.missing == Missing::Create => {
+                creations.push(mark_as_new(node, write, gets_default));
+            }
             _ => {}
         }
     }
@@ -47,9 +56,10 @@ pub(super) async fn ask_voters(node: &DataNode, transaction: &mut Transaction) -
     Ok(restored)
 }
 
-/// Adds the time of its creation to a task. A write without any field of a task stays as it is, because the new field
-/// would hide that the document is unrelated to tasks, for which it is refused.
-async fn mark_as_new(node: &DataNode, write: &mut DocumentWrite) {
+/// Adds the time of its creation to a task, and with `gets_default` what its queue says about new tasks. A write
+/// without any field of a task stays as it is, because a new field would hide that the document is unrelated to tasks,
+/// for which it is refused.
+async fn mark_as_new(node: &DataNode, write: &mut DocumentWrite, gets_default: bool) {
     let DocumentWrite { address, body, .. } = write;
     match body {
         WriteBody::Put(fields) | WriteBody::MergePatch(Json::Object(fields))
@@ -68,7 +78,10 @@ async fn mark_as_new(node: &DataNode, write: &mut DocumentWrite) {
             let value = retention::creation_ms(node, address).await.into();
             steps.insert(0, PatchOperation::Add(AddOperation { path, value }));
         }
-        _ => {}
+        _ => return,
+    }
+    if gets_default {
+        node.read_replica(|replica| add_default_of_queue(replica, body));
     }
 }
 
@@ -83,10 +96,6 @@ pub(super) async fn reinstate_tasks(node: &DataNode, restored: &[Address]) {
             }
         }
     }
-}
-
-fn is_task(address: &Address) -> bool {
-    address.collection() == tasks::COLLECTION && tasks::is_task(address.id())
 }
 
 fn is_field_of_task(field: &str) -> bool {

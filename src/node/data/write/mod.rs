@@ -6,6 +6,7 @@
 //! | `request` | the write of one document, and its size |
 //! | `checks` | the list of all checks, and who is exempt from them |
 //! | `protection` | the checks on the planned ops, which protect built-in documents |
+//! | `task_fields` | completes a plain write of a task with its protected fields |
 //! | `apply` | plans the write with or without the lock, and applies it |
 //! | `group` | applies the small writes of many clients in one step |
 //! | `multi_write` | applies the writes of a shared request in one step |
@@ -25,6 +26,7 @@ mod locks;
 mod multi_write;
 mod protection;
 mod request;
+pub(super) mod task_fields;
 mod transaction;
 mod update_locks;
 

@@ -7,14 +7,19 @@ use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::view::EXISTENCE_KEY;
 use folkmoot_core::document::{Address, CellKey, PlannedOp, Schema, builtin, collections};
 use folkmoot_core::engine::Replica;
-use folkmoot_fleet::tasks::{self, AFTER, EARLIER_RESULTS, OF_PREREQUISITES, PUSHED_CLOCK, Task};
+use folkmoot_fleet::tasks::{
+    self, AFTER, ATTEMPTS, Attempt, EARLIER_RESULTS, OF_PREREQUISITES, OFFLINE, PUSHED_CLOCK, Task, foreign_fields,
+    offline, retention,
+};
 use folkmoot_fleet::vms;
 use serde_json::{Map, Value as Json};
 
 use super::apply::Transaction;
+use super::task_fields::is_task;
 use super::{WriteBody, WriteError, WriteOrigin};
 use crate::data::requester::Requester;
 
+const CREATED_MS: &str = "created_ms";
 const POWER_STATE: &str = "power_state";
 
 /// Checks the ops of a transaction, each of which comes with the index of its write.
@@ -24,7 +29,7 @@ pub(super) fn check_ops(
     Transaction { writes, origin, .. }: &Transaction,
     ops: &[(usize, PlannedOp)],
 ) -> Result<(), WriteError> {
-    let is_of_client = matches!(origin, WriteOrigin::Client | WriteOrigin::Forced);
+    let is_of_client = origin.is_client();
     if *origin == WriteOrigin::Upkeep || !is_of_client && requester.task_scopes.is_none() {
         return Ok(());
     }
@@ -45,7 +50,11 @@ pub(super) fn check_ops(
             vms::COLLECTION if *origin == WriteOrigin::Client => change.refuse_stop_of_held_vm()?,
             _ => {}
         }
+        if is_of_client {
+            change.refuse_offline_at_closed_gate()?;
+        }
         if is_plain {
+            change.check_attempts_and_offline(requester)?;
             change.refuse_unrelated_document()?;
         }
     }
@@ -67,6 +76,10 @@ struct PlannedChange<'a> {
 impl PlannedChange<'_> {
     fn touches(&self, field: &str) -> bool {
         self.ops.iter().any(|(_, op)| field_of(op) == Some(field))
+    }
+
+    fn sets(&self, field: &str) -> bool {
+        self.ops.iter().any(|(_, op)| op.value.is_some() && field_of(op) == Some(field))
     }
 
     /// `None` if the document does not exist yet.
@@ -113,6 +126,46 @@ impl PlannedChange<'_> {
         Ok(())
     }
 
+    /// Only the nodes record attempts, and only its creation makes a task an offline task.
+    fn check_attempts_and_offline(&self, requester: &Requester) -> Result<(), WriteError> {
+        if !is_task(self.address) || ![ATTEMPTS, OFFLINE, CREATED_MS].iter().any(|field| self.touches(field)) {
+            return Ok(());
+        }
+        let refuse = |field| Err(WriteError::TaskField { index: self.index, address: self.address.clone(), field });
+        // A put of a built-in document that exists is an edit, so only a creation writes the existence cell.
+        if self.ops.iter().any(|(_, op)| op.key == EXISTENCE_KEY && op.value.is_some()) {
+            return if self.sets(ATTEMPTS) { refuse(ATTEMPTS) } else { Ok(()) };
+        }
+        let (Some(before), Some(after)) = (self.fields_before(), self.fields_after()) else { return Ok(()) };
+        let task = foreign_fields::read(self.replica, self.address.id(), &before, Vec::new());
+        if self.touches(OFFLINE) && task.offline != is_offline(&after) {
+            return refuse(OFFLINE);
+        }
+        // Refuse the same value too if it is hidden. Otherwise a requester could test its guesses.
+        let changes_attempts = entries(&before) != entries(&after) || requester.hides(self.address.as_str(), ATTEMPTS);
+        if self.touches(ATTEMPTS) && changes_attempts {
+            return refuse(ATTEMPTS);
+        }
+        // With another time, the attempts would count as those of a deleted task, and their reports would be dropped.
+        let is_open = !task.is_expired() && task.attempts.iter().any(Attempt::is_unsettled);
+        if is_open && before.get(CREATED_MS) != after.get(CREATED_MS) {
+            return refuse(CREATED_MS);
+        }
+        Ok(())
+    }
+
+    fn refuse_offline_at_closed_gate(&self) -> Result<(), WriteError> {
+        let has_the_field = is_task(self.address) || self.address.collection() == retention::COLLECTION;
+        if has_the_field
+            && self.sets(OFFLINE)
+            && offline::check_gate(self.replica).is_err()
+            && self.fields_after().is_some_and(|after| is_offline(&after))
+        {
+            return Err(WriteError::GateClosed { index: self.index, address: self.address.clone() });
+        }
+        Ok(())
+    }
+
     /// Refuses to list a VM as stopped while a worker holds it, because the write would not stop it. A missing or
     /// unknown power state reads as stopped too.
     fn refuse_stop_of_held_vm(&self) -> Result<(), WriteError> {
@@ -152,6 +205,15 @@ impl PlannedChange<'_> {
         let Some(row) = collections::find(self.address.collection()).filter(|_| is_unrelated) else { return Ok(()) };
         Err(WriteError::Unrelated { index: self.index, address: self.address.clone(), owner: row.owner })
     }
+}
+
+fn is_offline(fields: &Map<String, Json>) -> bool {
+    fields.get(OFFLINE).is_some_and(|value| *value == true)
+}
+
+/// A value that is no object is a user's own, which the user may remove.
+fn entries(fields: &Map<String, Json>) -> Option<&Map<String, Json>> {
+    fields.get(ATTEMPTS)?.as_object()
 }
 
 fn field_of(op: &PlannedOp) -> Option<&str> {

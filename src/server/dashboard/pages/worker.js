@@ -23,8 +23,14 @@ export function Worker({ id = '' }) {
         rows=${items.filter((vm) => hostsOf(vm).includes(id))} none="No VM runs on this worker." />`)}<//>
       <${Card} title="Tasks">
         <${Table} label="Tasks" columns=${TASK_COLUMNS} rows=${worker.running_tasks} none="This worker has no task." />
+        <p>${attempts(worker)}</p>
       <//>
     </div>`);
+}
+
+function attempts({ tasks_started: started, tasks_finished: finished, tasks_failed: failed, tasks_lost: lost }) {
+  return `Attempts: ${started} started, ${finished} finished, of which ${failed} failed, and ${lost} lost. ` +
+    'An attempt counts until its queue deletes the task.';
 }
 
 function facts({ capacity, figures = {}, labels }) {

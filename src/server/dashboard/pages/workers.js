@@ -14,6 +14,9 @@ const COLUMNS = {
     figures?.memory_total_bytes && `${bytes(figures.memory_used_bytes)} of ${bytes(figures.memory_total_bytes)}`,
   Capacity: ({ capacity }) => pairs(capacity),
   Tasks: (worker) => worker.running_tasks.length,
+  Finished: (worker) => worker.tasks_finished,
+  Failed: (worker) => worker.tasks_failed,
+  Lost: (worker) => worker.tasks_lost,
   Labels: ({ labels }) => pairs(labels),
   Heartbeat: ({ alive, heartbeat_ms: at }) => (alive ? 'regular' : at ? time(at) : 'never'),
 };
