@@ -45,7 +45,8 @@ fn sorted<'a>(words: impl Iterator<Item = &'a Value>) -> Vec<&'a str> {
 fn expected() -> [(&'static str, Value, String); 6] {
     let vms = script::VMS - 1;
     let requests = script::REQUESTS;
-    let tasks = script::TASKS_TOGETHER + script::TASKS_WEST + script::TASKS_EAST;
+    // One more is the task that elm finishes.
+    let tasks = script::TASKS_TOGETHER + script::TASKS_WEST + script::TASKS_EAST + 1;
     [
         (
             "power_state",
@@ -89,7 +90,7 @@ mod tests {
     #[test]
     fn a_check_fails_and_names_the_node_that_differs() {
         let good: Value = expected().into_iter().map(|(part, value, _)| (part.to_owned(), value)).collect();
-        assert_eq!(good["documents"], json!([29, 120]));
+        assert_eq!(good["documents"], json!([29, 121]));
         assert!(evaluate(&[good.clone(), good.clone()]).iter().all(|check| check.held));
         for (index, (part, ..)) in expected().into_iter().enumerate() {
             let mut wrong = good.clone();

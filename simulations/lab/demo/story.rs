@@ -12,17 +12,18 @@ use folkmoot_terminal::signals::{Signals, stopped};
 use serde_json::{Map, Value, json};
 
 use crate::cluster::directory;
+use crate::demo::acts::STEP_TIMEOUT;
 use crate::demo::report::DemoReport;
 use crate::demo::script::{ASH, DemoStep, ELM, NAMES, OAK};
-use crate::demo::{acts, checks, mistake, script};
+use crate::demo::{acts, checks, mistake, script, task};
 use crate::driver::{Driver, Fault};
 use crate::processes::{Plan, until};
 
 /// Start three nodes, split their network, and watch them heal.
 ///
-/// The command starts three nodes in a temporary directory, and writes to all of them. It cuts one node off, writes
-/// conflicting values on both sides, and reconnects the node. Then it reports the result of each conflict. The demo
-/// takes about 10 s. The exit code is 0 if all nodes end with the same state and all checks pass.
+/// The command starts three nodes in a temporary directory, and writes to all of them. It cuts one node off, lets it
+/// finish a task, writes conflicting values on both sides, and reconnects the node. Then it reports the result of each
+/// conflict. The demo takes about 10 s. The exit code is 0 if all nodes end with the same state and all checks pass.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -37,11 +38,6 @@ pub struct DemoArgs {
     #[arg(long, value_parser = ["sled", "redb", "memory"])]
     store: Option<String>,
 }
-
-const START_TIMEOUT: Duration = Duration::from_secs(15);
-const EQUAL_TIMEOUT: Duration = Duration::from_secs(10);
-const NOTICE_TIMEOUT: Duration = Duration::from_secs(10);
-const HEAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub async fn demo(args: DemoArgs, output: Output) -> Result<(), Error> {
     let (dir, temporary) = directory(None)?;
@@ -84,11 +80,15 @@ async fn play(args: &DemoArgs, dir: PathBuf, output: Output) -> Result<(Driver, 
     let mut report = DemoReport::new(output);
     meet(&cluster, begin, &mut report).await?;
     write_together(&cluster, &mut report).await?;
+    let claim = task::claim(&cluster).await?;
     split(&cluster, &mut report).await?;
+    let mut of_task = task::finish(&cluster, claim).await?;
     write_apart(&cluster, &mut report).await?;
     heal(&cluster, &mut report).await?;
+    of_task.extend(task::check_result(&cluster).await?);
     let found = checks::all(&cluster.clients()).await?;
     report.tell_checks("checks", "The result on every node", &found)?;
+    report.tell_checks("task", "A task on the side that was cut off", &of_task)?;
     let title = "A conflict: list it, resolve it with a policy, find it in the ledger, undo the decision";
     report.tell_checks("conflict", title, &acts::settle_conflict(&cluster).await?)?;
     report.tell_checks("vm", "A VM on the side that was cut off", &acts::move_vm(&cluster).await?)?;
@@ -99,7 +99,7 @@ async fn play(args: &DemoArgs, dir: PathBuf, output: Output) -> Result<(Driver, 
 
 /// Waits until all nodes are connected, and every node has the metrics of every host.
 async fn meet(cluster: &Driver, begin: Instant, report: &mut DemoReport) -> Result<(), Error> {
-    cluster.wait_joined(START_TIMEOUT).await?;
+    cluster.wait_joined(STEP_TIMEOUT).await?;
     let mut nodes = Vec::new();
     let mut lines = String::new();
     for member in cluster.nodes() {
@@ -121,7 +121,7 @@ async fn meet(cluster: &Driver, begin: Instant, report: &mut DemoReport) -> Resu
 /// Waits until this node has the metrics of a host, and returns them.
 async fn figures_of(client: &Client, name: &str) -> Result<Map<String, Value>, Error> {
     let path = format!("/v1/docs/workers/{name}");
-    until("a host's figures", START_TIMEOUT, async || match client.read::<Document>(&path).await {
+    until("a host's figures", STEP_TIMEOUT, async || match client.read::<Document>(&path).await {
         Ok(document) => Ok(Some(document.fields)),
         Err(error) if error.status() == Some(404) => Ok(None),
         Err(error) => Err(error.into()),
@@ -171,7 +171,7 @@ async fn write(
         tokio::time::sleep(STEP_PAUSE).await;
     }
     let write_ms = millis(start.elapsed());
-    let (settled, views) = cluster.wait_until(&format!("equal digests on {on}"), EQUAL_TIMEOUT, settled).await?;
+    let (settled, views) = cluster.wait_until(&format!("equal digests on {on}"), STEP_TIMEOUT, settled).await?;
     let writes: u64 = steps.iter().map(DemoStep::writes).sum();
     let steps: Vec<Value> = steps.iter().map(|step| json!({ "node": NAMES[step.node], "wrote": step.words })).collect();
     Ok((json!({ "writes": writes, "steps": steps, "write_ms": write_ms, "settled_ms": millis(settled) }), views))
@@ -182,7 +182,7 @@ async fn split(cluster: &Driver, report: &mut DemoReport) -> Result<(), Error> {
     let start = Instant::now();
     cluster.apply(&Fault::partition(&[vec![OAK, ASH], vec![ELM]])).await?;
     let all_say_so = |views: &[ClusterView]| views.iter().all(|view| view.partitioned);
-    cluster.wait_until("all nodes detect the partition", NOTICE_TIMEOUT, all_say_so).await?;
+    cluster.wait_until("all nodes detect the partition", STEP_TIMEOUT, all_say_so).await?;
     let noticed = json!({ "noticed_ms": millis(start.elapsed()) });
     let text =
         format!("\nPartition: oak and ash | elm. All three nodes detected it within {}", ms(&noticed["noticed_ms"]));
@@ -217,7 +217,7 @@ async fn heal(cluster: &Driver, report: &mut DemoReport) -> Result<(), Error> {
     let before = cluster.bytes_sent(0).await?.unwrap_or(0);
     let start = Instant::now();
     cluster.apply(&Fault::Heal).await?;
-    let (_, views) = cluster.wait_equal(HEAL_TIMEOUT).await?;
+    let (_, views) = cluster.wait_equal(STEP_TIMEOUT).await?;
     let healed = json!({
         "healed_ms": millis(start.elapsed()),
         "healed_bytes": cluster.bytes_sent(before).await?,
@@ -235,7 +235,7 @@ async fn heal(cluster: &Driver, report: &mut DemoReport) -> Result<(), Error> {
     );
     report.tell(healed, text)?;
     let whole = |views: &[ClusterView]| views.iter().all(|view| !view.partitioned);
-    cluster.wait_until("all nodes reach each other again", HEAL_TIMEOUT, whole).await.map(drop)
+    cluster.wait_until("all nodes reach each other again", STEP_TIMEOUT, whole).await.map(drop)
 }
 
 fn keep_up(cluster: &Driver, output: Output) {

@@ -15,10 +15,10 @@ async fn the_demo_converges_and_says_what_happened() {
 #[tokio::test]
 #[ignore = "deep timed: it checks the documented minute"]
 async fn the_demo_ends_within_a_minute() {
-    run_demo(DEMO_MAX).await;
+    assert!(run_demo(DEMO_MAX).await.contains("before the end of its lease that it cannot renew"));
 }
 
-async fn run_demo(limit: Duration) {
+async fn run_demo(limit: Duration) -> String {
     // The demo starts three nodes, so it counts as a cluster.
     let _room = Cluster::empty().await;
     let start = Instant::now();
@@ -26,6 +26,8 @@ async fn run_demo(limit: Duration) {
     eprintln!("the demo took {:?}", start.elapsed());
     assert_eq!(ended.code, Some(0), "{}\n{}", ended.stdout, ended.stderr);
     let conflict = [
+        "yes  elm finishes the task render while it is cut off",
+        "yes  all three nodes show the task as done",
         "by priority",
         "demo@",
         "oak's ledger",
@@ -38,4 +40,5 @@ async fn run_demo(limit: Duration) {
     for word in ["oak", "ash", "elm"].into_iter().chain(conflict) {
         assert!(ended.stdout.contains(word), "`{word}` is missing in:\n{}", ended.stdout);
     }
+    ended.stdout
 }
