@@ -41,7 +41,7 @@ async fn wait_for_delivery(node: &Node) {
 async fn work_from_before_a_crash_is_delivered_after_the_heal_although_a_voter_is_off() {
     let mut cluster = cluster_of(3, 1).await;
     cluster[3].http.post("/v1/tasks/job", json!({ "payload": 1 })).await.ok();
-    let claim = json!({ "worker": "laptop", "lease_ms": 3_600_000, "wait_ms": 30_000 });
+    let claim = json!({ "worker": "laptop", "lease_ms": 3_600_000 });
     let token = cluster[3].http.post("/v1/tasks/job/claim", claim).await.ok()["token"].take();
     cluster.partition(&[&[0, 1, 2], &[3]]).await;
     cluster[3].without_quorum().await;
