@@ -24,7 +24,7 @@ impl TaskClient<'_> {
 
     /// Like [`TaskClient::renew`], and also takes the id of the attempt.
     pub async fn renew_attempt(self, id: &str, hold: &TaskHold) -> Result<TaskRenewed, Error> {
-        self.send(Method::PUT, id, "claim", json!(hold)).await
+        self.send(Method::PUT, &format!("/v1/tasks/{}/claim", segment(id)?), json!(hold)).await
     }
 
     /// Reports that the work has begun.
@@ -34,31 +34,30 @@ impl TaskClient<'_> {
 
     /// Like [`TaskClient::start`], and also takes the id of the attempt.
     pub async fn start_attempt(self, id: &str, hold: &TaskHold) -> Result<Task, Error> {
-        self.send(Method::POST, id, "start", json!(hold)).await
+        self.send(Method::POST, &format!("/v1/tasks/{}/start", segment(id)?), json!(hold)).await
     }
 
     /// Reports the progress of the work. With the token of the claim, the node refuses a worker that has lost the task.
     pub async fn progress(self, id: &str, request: &TaskProgress) -> Result<Receipt, Error> {
-        self.send(Method::POST, id, "progress", json!(request)).await
+        self.send(Method::POST, &format!("/v1/tasks/{}/progress", segment(id)?), json!(request)).await
     }
 
     /// Ends a task with its result. If no node has a quorum, one saves the report, and the task is `provisional`.
     pub async fn complete(self, id: &str, request: &TaskResult) -> Result<Task, Error> {
-        self.send(Method::POST, id, "complete", json!(request)).await
+        self.send(Method::POST, &format!("/v1/tasks/{}/complete", segment(id)?), json!(request)).await
     }
 
     /// Reports that an attempt has failed. Like [`TaskClient::complete`], this needs no quorum.
     pub async fn fail(self, id: &str, request: &TaskFailure) -> Result<Task, Error> {
-        self.send(Method::POST, id, "fail", json!(request)).await
+        self.send(Method::POST, &format!("/v1/tasks/{}/fail", segment(id)?), json!(request)).await
     }
 
     /// Ends a claim, so that another worker can take the task. Like [`TaskClient::complete`], this needs no quorum.
     pub async fn give_back(self, id: &str, request: &TaskGivenBack) -> Result<Task, Error> {
-        self.send(Method::DELETE, id, "claim", json!(request)).await
+        self.send(Method::DELETE, &format!("/v1/tasks/{}/claim", segment(id)?), json!(request)).await
     }
 
-    async fn send<T: DeserializeOwned>(self, method: Method, id: &str, verb: &str, body: Value) -> Result<T, Error> {
-        let path = &format!("/v1/tasks/{}/{verb}", segment(id)?);
+    async fn send<T: DeserializeOwned>(self, method: Method, path: &str, body: Value) -> Result<T, Error> {
         let (method, body) = (&method, &body);
         let ask = |client: Client| async move { client.call(method.clone(), path, body).await };
         self.0.or_provisional(Route::of(body["token"].as_u64(), body["attempt_id"].as_str()), ask).await
