@@ -48,7 +48,7 @@ impl Held {
         match self {
             Self::Task(id) => format!(
                 "you have lost the task `{id}`, and another agent may have it: {cause}. Stop working on it, unless \
-                 report_progress still succeeds"
+                 report_progress still succeeds. If the work is already finished, still call complete_task"
             ),
             Self::Lock(name) => format!(
                 "you have lost the lock `{name}`, and another agent may have it: {cause}. Stop using what it protects, \
