@@ -132,5 +132,5 @@ async fn the_failed_tasks_of_a_queue_are_listed_and_retried_together() {
     assert!(http.get("/v1/queues/q").await.ok()["waiting_ms"].is_u64());
     cli(node, "task retry --queue typo").await.failed(4);
     let queues = cli(node, "queue ls").await.rows();
-    assert_eq!(queues, "other\t1 failed\t1d, failed 7d\nq\t1 done, 268 pending\t1d, failed 7d\n");
+    assert_eq!(queues, "other\t1 failed\t1d, failed 7d\toff\nq\t1 done, 268 pending\t1d, failed 7d\toff\n");
 }
