@@ -105,7 +105,7 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
             let voters = client.members().voters().await?;
             let mut members: Vec<_> = view.members.iter().map(|member| Member::new(member, &voters)).collect();
             members.sort_by_key(|member| &member.view.name);
-            let table = Table::new(["NAME", "NODE", "STATE", "VOTER", "API", "ADDRESSES"]).wrap(&[5]);
+            let table = Table::new(["NAME", "NODE", "STATE", "VOTER", "REGION", "API", "ADDRESSES"]).wrap(&[6]);
             output.rows(table, &members, Member::cells)
         }
         MembersCommand::Show { member } => {
@@ -171,10 +171,10 @@ impl<'a> Member<'a> {
         Self { view, voter: voters.voters.contains(&view.node) }
     }
 
-    fn cells(&self) -> [String; 6] {
-        let MemberView { name, node, state, api, .. } = self.view;
+    fn cells(&self) -> [String; 7] {
+        let MemberView { name, node, state, region, api, .. } = self.view;
         let voter = if self.voter { "yes" } else { "no" };
-        [name, short(node), state_word(state), voter, api, &member_addresses(self.view)].map(str::to_owned)
+        [name, short(node), state_word(state), voter, region, api, &member_addresses(self.view)].map(str::to_owned)
     }
 }
 

@@ -108,7 +108,7 @@ fn joining(view: &ClusterView) -> String {
 }
 
 fn members(members: &[MemberView]) -> Table {
-    let mut table = Table::new(["NAME", "NODE", "STATE", "HAS OUR WRITES", "API", "ADDRESSES"]).wrap(&[5]);
+    let mut table = Table::new(["NAME", "NODE", "STATE", "HAS OUR WRITES", "REGION", "API", "ADDRESSES"]).wrap(&[6]);
     let mut members: Vec<&MemberView> = members.iter().collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
     for member in members {
@@ -121,7 +121,7 @@ fn members(members: &[MemberView]) -> Table {
         let name = member.name.clone();
         let node = short(&member.node).to_owned();
         let state = state_word(&member.state).to_owned();
-        table.add_row([name, node, state, has, member.api.clone(), member_addresses(member)]);
+        table.add_row([name, node, state, has, member.region.clone(), member.api.clone(), member_addresses(member)]);
     }
     table
 }
@@ -160,7 +160,7 @@ mod tests {
     fn a_member_that_lacks_writes_shows_how_many_it_has() {
         let all = json!([
             { "node": "12D3KooWabcdef", "name": "oak", "state": "alive", "self": true },
-            { "node": "12D3KooWuvwxyz", "name": "ash", "state": "alive", "has_of_us": 9 },
+            { "node": "12D3KooWuvwxyz", "name": "ash", "state": "alive", "has_of_us": 9, "region": "west" },
             { "node": "x", "name": "elm", "state": "down", "has_of_us": 7, "lacks_of_us": 2 },
             { "node": "y", "name": "yew", "state": "left", "lacks_of_us": 9 },
         ]);
@@ -170,10 +170,10 @@ mod tests {
         assert_eq!(
             rows[1..],
             [
-                "ash uvwxyz alive all - -",
-                "elm x unreachable 7 of 9 - -",
-                "oak abcdef alive this node - -",
-                "yew y left - - -"
+                "ash uvwxyz alive all west - -",
+                "elm x unreachable 7 of 9 - - -",
+                "oak abcdef alive this node - - -",
+                "yew y left - - - -"
             ]
         );
     }

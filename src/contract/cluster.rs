@@ -155,6 +155,12 @@ pub struct MemberView {
     pub addresses: Vec<String>,
     /// The address of its HTTP API.
     pub api: String,
+    /// Its setting `region`. Empty if it has none.
+    #[serde(default)]
+    pub region: String,
+    /// False if it is ephemeral or has `vote = "off"`. Null if this node has not heard that from the member itself.
+    #[serde(default)]
+    pub may_vote: Option<bool>,
     /// True if some members cannot dial it, because of a NAT or a firewall. Always false for a member that this node
     /// has had no link with.
     pub behind_nat: bool,
@@ -196,6 +202,9 @@ pub struct MemberLag {
     pub is_self: bool,
     /// Where other nodes can connect to it.
     pub addresses: Vec<String>,
+    /// Its setting `region`. Empty if it has none.
+    #[serde(default)]
+    pub region: String,
     /// The version of its program, as it was at its last start.
     pub version: String,
     /// True if it is one of the voters.

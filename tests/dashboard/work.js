@@ -125,6 +125,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await shows(row('Members', 'node-3'), 'Address', [`127.0.0.1:${port}`]);
   await shows(rows('Members'), 'Version', [version, version, version]);
   await shows(row('Members', 'node-2'), 'Voter', ['voter']);
+  await shows(row('Members', 'node-2'), 'Region', ['none']);
   await see('now', cells(row('Members', 'node-2'), 'Last contact'));
   await see(/^([4-9]|\d\d) s ago|min ago/, cells(row('Members', 'node-3'), 'Last contact'));
 

@@ -92,6 +92,7 @@ impl MembershipHandle {
                 state: member_state_name(&replica, id).to_owned(),
                 is_self: *id == self.node.id(),
                 addresses: member.addresses.clone(),
+                region: member.region.clone(),
                 version: member.software.trim_start_matches("folkmoot/").to_owned(),
                 voter: voters.is_some_and(|voters| voters.set.iter().any(|voter| voter.node == *id)),
                 last_contact_ms: if *id == self.node.id() { Some(0) } else { last_contact_ms(&replica, id, now) },

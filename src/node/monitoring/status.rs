@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use folkmoot_contract::{ClusterView, IncompatiblePeer, JoiningView, MemberView, PeerView};
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::message::MemberAttributes;
 
 use crate::cluster::gate;
 use crate::cluster::lag::catch_up_view;
@@ -38,6 +39,7 @@ impl Cluster {
             let reported_ms = replica.peers().get(id).map(|it| it.durable_at_ms(now)).filter(|ms| *ms < now.mono_ms());
             let slot = state.replica_table().slot(&replica.id());
             let due = reported_ms.zip(slot).map_or(own, |(at_ms, slot)| replica.arrival_times().seq_at(slot, at_ms));
+            let attributes = replica.membership().attributes(id);
             MemberView {
                 node: id.to_string(),
                 name: member.name.clone(),
@@ -45,7 +47,9 @@ impl Cluster {
                 is_self,
                 addresses: member.addresses.clone(),
                 api: member.api.clone(),
-                behind_nat: replica.membership().attributes(id).is_behind_nat(),
+                region: member.region.clone(),
+                may_vote: (is_self || attributes != MemberAttributes::default()).then_some(!attributes.abstains),
+                behind_nat: attributes.is_behind_nat(),
                 ephemeral: member.expiry.is_ephemeral,
                 has_of_us: has,
                 lacks_of_us: due.saturating_sub(has),

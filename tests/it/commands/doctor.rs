@@ -187,3 +187,66 @@ async fn it_finds_a_low_limit_and_a_replaced_program_of_the_running_node() {
         ("versions.program", "warning", "still runs the old file"),
     ]);
 }
+
+/// Starts a node for each list of flags.
+async fn cluster_with(nodes: &[&[&str]]) -> Cluster {
+    let mut cluster = Cluster::empty().await;
+    for flags in nodes {
+        cluster.launch(flags.iter().fold(cluster.next("sled"), |launch, flag| launch.with(*flag))).await;
+    }
+    cluster
+}
+
+async fn until_regions_are(cluster: &Cluster, level: &str, words: &str) {
+    let flags = [format!("--api={}", cluster[0].ready.api)];
+    let is_found = |found: &Findings| found.has("cluster.regions", level, words);
+    eventually(words, async || Findings::with(&flags).await, is_found).await;
+}
+
+async fn restart_with_vote(cluster: &mut Cluster, node: usize, vote: &str) {
+    cluster[node].stop().await;
+    cluster[node].launch.more.retain(|flag| !flag.starts_with("--vote"));
+    cluster[node].launch.more.push(format!("--vote={vote}"));
+    cluster.restart(node).await;
+}
+
+#[tokio::test]
+async fn the_lists_of_the_members_show_their_regions() {
+    let cluster = cluster_with(&[&["--region=west"]]).await;
+    for command in [&["status"][..], &["members", "ls"]] {
+        let ended = cluster[0].cli(command).await;
+        assert!(ended.ok().contains(" REGION ") && ended.ok().contains(" west "), "{ended:?}");
+    }
+    assert_eq!(cluster[0].http.get("/v1/lag").await.ok()["members"][0]["region"], "west");
+    until_regions_are(&cluster, "ok", "three regions").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn its_advice_to_let_a_third_region_vote_works() {
+    let mut cluster =
+        cluster_with(&[&["--region=a"], &["--region=a"], &["--region=b"], &["--region=c", "--vote=off"]]).await;
+    cluster.voters(3).await;
+    until_regions_are(&cluster, "warning", "on node-3 in c, and restart it").await;
+    restart_with_vote(&mut cluster, 3, "on").await;
+    until_regions_are(&cluster, "ok", "survives").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn its_advice_to_have_fewer_voters_in_a_large_region_works() {
+    let mut cluster =
+        cluster_with(&[&["--region=b"], &["--region=c"], &["--region=a"], &["--region=a"], &["--region=a"]]).await;
+    cluster.voters(5).await;
+    until_regions_are(&cluster, "warning", "on all members in a but one").await;
+    for node in [3, 4] {
+        restart_with_vote(&mut cluster, node, "off").await;
+    }
+    until_regions_are(&cluster, "ok", "survives").await;
+    cluster.voters(3).await;
+    for node in [2, 3, 4] {
+        cluster[node].kill();
+    }
+    let lock = async || cluster[0].http.post("/v1/locks/l", json!({ "holder": "ada", "lease_ms": 1_000 })).await;
+    eventually("a lock without the region a", lock, |reply| reply.status == 200).await;
+}

@@ -1,6 +1,6 @@
 //! Runs all checks.
 
-use super::{clock, disk, limits, node, owners, ports, versions};
+use super::{clock, disk, limits, node, owners, ports, regions, versions};
 use crate::doctor::finding::{Check, DoctorFinding, Report};
 use crate::doctor::gather::{Facts, Live, NodeFacts, Silence};
 
@@ -94,6 +94,7 @@ fn of_cluster(live: &Result<Live, Silence>) -> Vec<DoctorFinding> {
         Ok(live) => {
             findings.push(node::ready(&live.not_ready, live.view.has_cluster() && live.view.lacks_data));
             findings.extend(node::quorum_of(live));
+            findings.extend(live.voters.iter().filter_map(|it| regions::spread(&live.view.members, &it.voters)));
             findings.extend(node::alerts(&live.view.alerts));
         }
         Err(_) => findings.push(Check("cluster").unknown(

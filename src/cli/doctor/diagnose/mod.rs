@@ -9,6 +9,7 @@ mod limits;
 mod node;
 mod owners;
 mod ports;
+mod regions;
 mod versions;
 
 pub use all::diagnose;

@@ -13,6 +13,7 @@ const MEMBER = {
   Member: (member) => hostLink(member.name, member.self && [' ', html`<span class="muted">this node</span>`]),
   State: (member) => badge(stateOf(member)),
   Voter: ({ voter }) => (voter ? badge('voter', 'busy') : html`<span class="muted">no</span>`),
+  Region: ({ region }) => region || html`<span class="muted">none</span>`,
   Address: ({ addresses }) => html`<span title=${addresses.join('\n')}>${addressOf(addresses)}</span>`,
   Version: ({ version }) => (version === ownVersion() ? version : [version, ' ', badge('differs', 'warn')]),
   'Last contact': ({ last_contact_ms: ms }) => (ms === null ? 'unknown' : ms < 1_000 ? 'now' : `${duration(ms)} ago`),
