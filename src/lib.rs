@@ -418,6 +418,7 @@ pub mod alerts {
 /// ```
 pub mod tasks {
     pub use folkmoot_base::attempts::{Attempt, Outcome};
+    pub use folkmoot_base::requirements::Requirements;
     pub use folkmoot_base::task_state::TaskState;
     pub use folkmoot_base::tasks::{QueueChange, Retention, RetentionChange, Task, TaskSpec};
     #[cfg(feature = "node")]

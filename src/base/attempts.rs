@@ -138,6 +138,12 @@ pub struct Details {
     /// For each prerequisite whose provisional result the worker got, the attempt that had reported it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub inputs: BTreeMap<String, String>,
+    /// The worker from whose capacity the attempt takes what its task needs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// True if the attempt was lost while its worker was alive, and may still be stopping.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub was_refused: bool,
     /// The session token of a provisional report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock: Option<String>,

@@ -36,6 +36,7 @@ mod parse;
 pub mod partitions;
 pub mod pattern;
 pub mod policy;
+pub mod requirements;
 pub mod resolver;
 pub mod selection;
 pub mod services;

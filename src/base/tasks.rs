@@ -9,8 +9,10 @@ use serde_json::{Map, Value as Json};
 use crate::attempts::{self, ATTEMPTS, Attempt};
 use crate::edit::Edit;
 use crate::lease::LeaseState;
+use crate::requirements::Requirements;
 use crate::session::SessionToken;
 use crate::task_state::TaskState;
+use crate::workers::{Resources, Selector};
 
 /// The queue that is used if a task names no queue.
 pub const QUEUE_DEFAULT: &str = "default";
@@ -23,6 +25,9 @@ pub const BACKOFF_DEFAULT: Duration = Duration::from_secs(1);
 
 /// The longest pause between two attempts.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(3_600);
+
+/// The longest delay before the first attempt, and the longest time limit of an attempt: 366 days.
+pub const DELAY_MAX: Duration = Duration::from_secs(366 * 86_400);
 
 /// A new task.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -38,7 +43,7 @@ pub struct TaskSpec {
     pub max_attempts: u32,
     /// The pause before the second attempt, at most an hour. It doubles before each further attempt.
     pub backoff_ms: u64,
-    /// The pause before the first attempt, at most an hour.
+    /// The pause before the first attempt, at most 366 days.
     pub delay_ms: u64,
     /// The ids of up to 1,000 existing tasks, in any queue. A worker gets this task only when all of them are done.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -47,6 +52,27 @@ pub struct TaskSpec {
     /// the setting of the queue decides.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offline: Option<bool>,
+    /// The resources that the task takes from its worker's capacity while it runs, such as `cpus` and `memory_mb`.
+    #[serde(skip_serializing_if = "Resources::is_empty")]
+    pub needs: Resources,
+    /// The labels that its worker must have.
+    #[serde(skip_serializing_if = "Selector::is_empty")]
+    pub labels: Selector,
+    /// The only worker that can take it. The name of a host also stands for its automatic workers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub worker: Option<String>,
+    /// An attempt that takes longer than this many milliseconds is stopped, and has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u64>,
+}
+
+impl TaskSpec {
+    /// What the task requires of its worker. An amount of 0 requires nothing.
+    pub fn requirements(&self) -> Requirements {
+        let mut needs = self.needs.clone();
+        needs.0.retain(|_, amount| *amount > 0);
+        Requirements { needs, labels: self.labels.clone(), worker: self.worker.clone() }
+    }
 }
 
 impl Default for TaskSpec {
@@ -60,6 +86,10 @@ impl Default for TaskSpec {
             delay_ms: 0,
             after: Vec::new(),
             offline: None,
+            needs: Resources::default(),
+            labels: Selector::default(),
+            worker: None,
+            timeout_ms: None,
         }
     }
 }
@@ -80,6 +110,12 @@ pub const DECIDED: [&str; 11] = [
 ];
 /// The field for [`Task::attempt_id`].
 pub const ATTEMPT_ID: &str = "attempt_id";
+/// The field for [`Task::requires`].
+pub const REQUIREMENTS: &str = "worker_requirements";
+/// The field for [`Task::timeout_ms`].
+pub const TIMEOUT_MS: &str = "attempt_timeout_ms";
+/// The field of a queue that hands out no tasks.
+pub const PAUSED: &str = "paused";
 /// The field for [`Task::round`].
 pub const ROUND: &str = "round";
 /// The field for [`Task::offline`], and for the default of a queue.
@@ -148,6 +184,15 @@ pub struct Task {
     pub payload: Json,
     /// Tasks with a higher number are claimed first.
     pub priority: i64,
+    /// What the task requires of its worker.
+    #[serde(default, skip_serializing_if = "Requirements::is_empty")]
+    pub requires: Requirements,
+    /// Why no live worker could take this pending task, even if it had nothing else to do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unfit: Option<String>,
+    /// The time limit of each attempt, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u64>,
     /// When the task was created, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// The number of attempts so far, including the current one.
@@ -235,6 +280,9 @@ impl Task {
             queue: text("queue").unwrap_or(QUEUE_DEFAULT).to_owned(),
             payload: fields.get("payload").cloned().unwrap_or_default(),
             priority: fields.get("priority").and_then(Json::as_i64).unwrap_or_default(),
+            requires: fields.get(REQUIREMENTS).and_then(|it| Requirements::deserialize(it).ok()).unwrap_or_default(),
+            unfit: None,
+            timeout_ms: number(TIMEOUT_MS),
             created_ms: created_ms.unwrap_or_default(),
             attempt: count("attempt").unwrap_or_default(),
             attempt_id: text(ATTEMPT_ID).map(str::to_owned),
@@ -346,11 +394,14 @@ pub struct QueueChange {
     /// Whether new tasks are offline tasks, unless they say otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offline: Option<bool>,
+    /// Whether the queue hands out no tasks. Those that are running go on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub paused: Option<bool>,
 }
 
 impl From<RetentionChange> for QueueChange {
     fn from(RetentionChange { retention_ms, failed_retention_ms }: RetentionChange) -> Self {
-        Self { retention_ms, failed_retention_ms, offline: None }
+        Self { retention_ms, failed_retention_ms, ..Self::default() }
     }
 }
 

@@ -53,7 +53,7 @@ impl fmt::Display for Status {
 
 /// The amount of each resource, as a whole number. You can use `cpus`, `memory_mb` and your own resource names. At most
 /// 16 resources are allowed.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(transparent)]
 pub struct Resources(pub BTreeMap<String, u64>);
 
@@ -82,6 +82,21 @@ impl Resources {
         Self(self.0.iter().map(left).collect())
     }
 
+    /// True if it names no resource.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// True if `needs` fits into these resources.
+    pub fn covers(&self, needs: &Self) -> bool {
+        self.shortfall(needs).is_none()
+    }
+
+    /// The first resource of which `needs` asks for more than there is, with the amount that it asks for.
+    pub fn shortfall<'n>(&self, needs: &'n Self) -> Option<(&'n str, u64)> {
+        needs.0.iter().map(|(resource, need)| (resource.as_str(), *need)).find(|(it, need)| self.get(it) < *need)
+    }
+
     /// Returns how many times `needs` fits into these resources. Returns `None` if `needs` asks for nothing.
     pub fn fits(&self, needs: &Self) -> Option<u64> {
         needs.0.iter().filter_map(|(resource, need)| self.get(resource).checked_div(*need)).min()
@@ -95,11 +110,16 @@ impl From<Size> for Resources {
 }
 
 /// The labels and values that a worker must have, for example `zone=eu,disk=ssd`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(transparent)]
 pub struct Selector(pub BTreeMap<String, String>);
 
 impl Selector {
+    /// True if it names no label, and so selects every worker.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// True if the worker has all these labels with these values.
     pub fn selects(&self, worker: &Worker) -> bool {
         self.0.iter().all(|(label, value)| worker.labels.get(label) == Some(value))

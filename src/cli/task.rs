@@ -62,6 +62,7 @@ impl TaskSpecArgs {
             delay_ms: delay.0,
             after,
             offline,
+            ..TaskSpec::default()
         })
     }
 }
@@ -228,7 +229,7 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
             claim_next(&client, queue.unwrap_or_default(), claim, wait, output).await
         }
         TaskCommand::Claim { id: Some(id), claim: ClaimArgs { worker, lease }, .. } => {
-            let request = TaskClaimRequest { worker, lease_ms: lease.0 };
+            let request = TaskClaimRequest { worker, lease_ms: lease.0, host: None };
             let claim = tasks.claim(&id, &request).await.inspect_err(|error| {
                 if error.status() == Some(404) && !output.json {
                     output.say(format!("for the next task of a queue, run `folkmoot task claim --queue {id}`"));
@@ -481,7 +482,12 @@ pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output
         }),
         QueueCommand::Set { queue, retention, failed_retention, offline, force } => {
             let [retention_ms, failed_retention_ms] = [retention, failed_retention].map(|time| Some(time?.0));
-            let change = QueueChange { retention_ms, failed_retention_ms, offline: offline.map(|it| it == Switch::On) };
+            let change = QueueChange {
+                retention_ms,
+                failed_retention_ms,
+                offline: offline.map(|it| it == Switch::On),
+                paused: None,
+            };
             if !force {
                 confirm_retention(&queues.get(&queue).await?, &change, output)?;
             }
@@ -521,7 +527,7 @@ async fn claim_next(
     output: Output,
 ) -> Result<(), Error> {
     let ClaimArgs { worker, lease } = claim;
-    let request = QueueClaimRequest { worker, lease_ms: lease.0, wait_ms: 0, host: None };
+    let request = QueueClaimRequest { worker, lease_ms: lease.0, wait_ms: 0, host: None, other_queues: Vec::new() };
     let end = crate::wait::deadline(wait);
     let ask =
         async |wait_ms| match client.queues().claim(&queue, &QueueClaimRequest { wait_ms, ..request.clone() }).await {

@@ -67,6 +67,7 @@ impl Failover {
         caller: Caller,
     ) -> Result<NextTask, Error> {
         let request = &QueueClaimRequest {
+            other_queues: Vec::new(),
             worker: options.worker.clone(),
             lease_ms: options.lease.as_millis() as u64,
             wait_ms: wait.as_millis() as u64,

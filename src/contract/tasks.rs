@@ -26,6 +26,9 @@ pub struct TaskClaimRequest {
     /// The length of the lease, in milliseconds.
     #[schemars(range(min = 100, max = 86_400_000))]
     pub lease_ms: u64,
+    /// The name of the worker's host, whose capacity and labels it shares unless it is registered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
 }
 
 /// A worker's claim on a task. It is valid until the lease ends.
@@ -241,9 +244,13 @@ pub struct QueueClaimRequest {
     #[serde(default)]
     #[schemars(range(max = 30_000))]
     pub wait_ms: u64,
-    /// The name of the worker's host. A drain of the host also drains this worker, unless it is registered.
+    /// The name of the worker's host. Unless the worker is registered, it shares the capacity, the labels and the drain
+    /// of that host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
+    /// Up to 63 further queues. The worker gets the best task of all of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_queues: Vec<String>,
 }
 
 /// The next task of a queue. `task` is null if there was none.
@@ -256,7 +263,7 @@ pub enum QueueClaim {
     Nothing {
         /// Always null.
         task: (),
-        /// Set if the worker is drained or has left. The text says so, and how it gets tasks again.
+        /// Set if the worker is drained, has left, or must ask the node of its host. The text says how it gets tasks.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         drained: Option<String>,
     },
@@ -281,6 +288,9 @@ pub struct QueueView {
     /// True if new tasks go on without a quorum, unless they say otherwise.
     #[serde(default)]
     pub offline: bool,
+    /// True if the queue hands out no tasks.
+    #[serde(default)]
+    pub paused: bool,
     /// How long the queue keeps finished tasks.
     #[serde(flatten)]
     pub retention: Retention,

@@ -74,10 +74,13 @@ impl Classified for TaskError {
             Self::NotFound(_) => ErrorKind::NotFound,
             Self::Exists(_) => ErrorKind::PreconditionFailed,
             Self::Claimed { .. } => ErrorKind::Held,
-            Self::Superseded(_) => ErrorKind::NotHolder,
+            Self::Superseded(_) | Self::TimedOut(_) => ErrorKind::NotHolder,
+            Self::NoRoom { .. } => ErrorKind::NoRoom,
             Self::Contended(_) => ErrorKind::Unavailable,
             Self::State { .. }
             | Self::GateClosed
+            | Self::Unfit { .. }
+            | Self::Paused(_)
             | Self::Cancelled
             | Self::Expired
             | Self::Early { .. }

@@ -28,7 +28,7 @@ pub async fn claim(cluster: &Driver) -> Result<TaskClaim, Error> {
     let spec = TaskSpec { queue: "films".to_owned(), payload: json!("scene 7"), ..TaskSpec::default() };
     clients[OAK].tasks().create(TASK, &spec).await?;
     cluster.wait_equal(STEP_TIMEOUT).await?;
-    let request = TaskClaimRequest { worker: "elm".to_owned(), lease_ms: LEASE_MS };
+    let request = TaskClaimRequest { worker: "elm".to_owned(), lease_ms: LEASE_MS, host: None };
     let claim =
         until("elm has the task", STEP_TIMEOUT, async || match clients[ELM].tasks().claim(TASK, &request).await {
             Err(error) if error.may_retry() => Ok(None),

@@ -114,6 +114,7 @@ pub async fn work(args: WorkArgs, api: &ApiArg, client: &Client, output: Output)
         lease_ms: args.lease.as_millis() as u64,
         wait_ms: CLAIM_WAIT.as_millis() as u64,
         host: Some(host_name()),
+        other_queues: Vec::new(),
     };
     let connection = Connection { flags: api, client };
     let stage = watch::Sender::new(Stage::Working);

@@ -276,6 +276,10 @@ mutants! {
     NeverOffline, "never-offline", "a node without a quorum hands out no offline tasks";
     ProvisionalInput, "provisional-input", "any task takes a provisional result as that of its prerequisite";
     InputLossUnflagged, "input-loss-unflagged", "an attempt is not flagged although its input has lost";
+    PicksNotCounted, "picks-not-counted", "a task takes from its worker's capacity only once the voters have granted it";
+    TasksNotCounted, "tasks-not-counted", "a reservation ignores the tasks that run on its worker";
+    TaskRoomLeaks, "task-room-leaks", "a task that has left its worker keeps its part of the capacity";
+    RoomNotKept, "room-not-kept", "small tasks pass a large one for ever";
     CatchUpUntold, "catch-up-untold", "watches are not told of the documents that a catch-up has changed";
     KeyEndsEarly, "key-ends-early", "an idempotency key is forgotten after half of its time";
     LeaseGuessed, "lease-guessed", "a member that does not vote says that every lease is held";

@@ -88,7 +88,7 @@ impl Escrow {
             Some(resource) => Err(CapacityError::TooLow {
                 resource: resource.to_owned(),
                 limit: limits.get(resource),
-                allotted: allotted.get(resource),
+                cause: format!("{} are allotted to nodes", allotted.get(resource)),
             }),
             None => Ok(Self { limits: limits.clone(), ..self.clone() }),
         }
@@ -224,7 +224,8 @@ mod tests {
     fn limits_never_fall_below_what_is_allotted() {
         let granted = grant(&hundred(), "a", 40).unwrap();
         let low = granted.set_limits(&mb(39)).unwrap_err();
-        assert_eq!(low, CapacityError::TooLow { resource: "memory_mb".into(), limit: 39, allotted: 40 });
+        let cause = "40 are allotted to nodes".into();
+        assert_eq!(low, CapacityError::TooLow { resource: "memory_mb".into(), limit: 39, cause });
         assert_eq!(granted.set_limits(&mb(40)).unwrap().free(), mb(0).minus(&mb(0)));
     }
 

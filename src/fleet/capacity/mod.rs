@@ -22,7 +22,8 @@
 //! node has not received all writes.
 //!
 //! [`placing`] is the workflow: it places things within a right, and asks for more if the right is too small.
-//! `accounts` holds the rights of this process, and `deciding` sends the requests to the quorum.
+//! `accounts` holds the rights of this process, and `deciding` sends the requests to the quorum. `limits` changes the
+//! limits, and recalls the rights that are in the way.
 //!
 //! [`amounts`] defines amounts of resources. [`escrow`] defines the decided value. [`account`] tracks a replica's own
 //! right. [`usage`] computes a worker's capacity from the data of one node. `unreserved` counts the VMs that run
@@ -33,6 +34,7 @@ mod accounts;
 pub(crate) mod amounts;
 mod deciding;
 pub(crate) mod escrow;
+mod limits;
 pub(crate) mod placing;
 mod unreserved;
 pub(crate) mod usage;
@@ -44,6 +46,7 @@ pub use escrow::{Escrow, Placement, Right};
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::AddressError;
 pub use placing::{Capacities, Reclaimed, Released};
+pub use unreserved::room_for_tasks;
 pub use usage::{Capacity, Freed, Placed};
 
 use super::name::{NameError, check_name};
@@ -111,10 +114,10 @@ pub enum CapacityError {
         /// The unused rights of other replicas.
         others: u64,
     },
-    /// Too little capacity is free, because VMs run without a reservation.
+    /// Too little capacity is free, because tasks or VMs run without a reservation.
     #[error(
-        "this needs {needed} more of `{resource}`, but only {free} are free. Running VMs without a reservation use \
-         {occupied}: `folkmoot vm ls` lists the VMs"
+        "this needs {needed} more of `{resource}`, but only {free} are free. Running tasks, and VMs without a \
+         reservation, use {occupied}: `folkmoot worker show` and `folkmoot vm ls` list them"
     )]
     Occupied {
         /// The scarce resource.
@@ -127,17 +130,14 @@ pub enum CapacityError {
         occupied: u64,
     },
     /// A new limit is below what is already allotted.
-    #[error(
-        "the limit of `{resource}` cannot be {limit}, because replicas already have rights to {allotted}: run \
-         `folkmoot worker capacity give-back` on their nodes first"
-    )]
+    #[error("the limit of `{resource}` cannot be {limit}, because {cause}")]
     TooLow {
         /// The name of the resource.
         resource: String,
         /// The requested limit.
         limit: u64,
-        /// The amount that is given out.
-        allotted: u64,
+        /// The reservations or the nodes that are in the way, and what to do about them.
+        cause: String,
     },
     /// The worker would exceed a limit.
     #[error("a worker can have at most {most} {what}: release unused ones")]

@@ -17,7 +17,7 @@ use super::unreserved::check_room;
 use super::usage::{drop_cell, placed};
 use super::{
     Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, EscrowAccount, Placed, RECALLS, RESOURCES_MAX,
-    check_amounts, check_thing,
+    check_thing,
 };
 use crate::deciding::DecideError;
 use crate::host::{Host, locked};
@@ -33,7 +33,7 @@ const DROPPED_AT_ONCE: usize = 64;
 const IDLE: Duration = Duration::from_secs(60);
 /// A placement waits this long for the rights that it has recalled. The other nodes look twice a second.
 const RECALL_WAIT: Duration = Duration::from_secs(3);
-const RECALL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const RECALL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A handle to the capacity of the cluster's workers. It sets their limits, and reserves and releases resources for
 /// things such as VMs.
@@ -58,14 +58,6 @@ impl<H: Host> Capacities<H> {
     pub(super) fn read_with_version(&self, worker: &str) -> Result<(Capacity, u64), CapacityError> {
         let address = address(worker)?;
         self.host.read_replica(|replica| capacity_in(replica, worker, &address))
-    }
-
-    /// Asks a quorum to set the limits of a worker. The document must exist, and the limits must cover the amounts
-    /// already allotted.
-    pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<Escrow, CapacityError> {
-        check_amounts(limits)?;
-        let (_, escrow) = self.decide(worker, |_, escrow| escrow.set_limits(limits)).await?;
-        Ok(escrow)
     }
 
     /// Asks a quorum to end all limits, rights and reservations of a worker that no longer exists.
@@ -250,7 +242,12 @@ impl<H: Host> Capacities<H> {
         let (capacity, version) = self.read_with_version(worker)?;
         account.on_replicated_decision(version, &capacity.escrow);
         account.forget_missing(&capacity);
-        self.host.read_replica(|replica| check_room(replica, &capacity, thing, amounts))?;
+        // While the index is locked, this node picks no task for the room that it is about to reserve.
+        let mut index = locked(self.host.queue_index());
+        index.refresh(&self.host);
+        let tasks =
+            if self.host.planted(Mutant::TasksNotCounted) { Default::default() } else { index.used_by_tasks(worker) };
+        self.host.read_replica(|replica| check_room(replica, &capacity, thing, amounts, &tasks))?;
         if !account.shortfall(thing, amounts)?.is_nothing() {
             return Ok(None);
         }

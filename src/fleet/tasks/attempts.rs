@@ -8,6 +8,7 @@ use folkmoot_core::engine::Replica;
 use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::metrics::Run;
 use super::workflow::address;
 use super::{ATTEMPTS, Attempt, Ended, Outcome, Task, TaskError, Tasks};
 use crate::host::Host;
@@ -77,11 +78,17 @@ impl<H: Host> Tasks<H> {
 
     fn record(&self, id: &str, attempt: &Attempt) -> Result<(), TaskError> {
         let address = address(id)?;
-        let edits = |replica: &Replica| match replica.view(address.as_str()) {
-            Some(view) => edits_for(attempt, &view.fields),
-            None => Vec::new(),
-        };
-        Ok(self.host.edit_with(&address, edits)?)
+        let now = self.host.now();
+        let mut run = None;
+        self.host.edit_with(&address, |replica| {
+            let Some(view) = replica.view(address.as_str()) else { return Vec::new() };
+            run = Run::ended_by(attempt, address.as_str(), &view.fields, replica, now);
+            edits_for(attempt, &view.fields)
+        })?;
+        if let Some(run) = run {
+            self.count_run(&run);
+        }
+        Ok(())
     }
 }
 

@@ -13,6 +13,7 @@ use folkmoot_core::engine::paxos::{Decision, FieldsChange, QuorumError, Take};
 use folkmoot_core::engine::session::SessionToken;
 
 use super::attempts::own_name;
+use super::fit::Offer;
 use super::settlement::may_go_on;
 use super::workflow::address;
 use super::{Attempt, ERROR_MAX, Ended, Outcome, Task, TaskError, TaskState, Tasks, task};
@@ -56,6 +57,9 @@ impl<H: Host> Tasks<H> {
     pub async fn renew(&self, id: &str, hold: impl Into<Hold>) -> Result<Renewed<H::Time>, TaskError> {
         let asked = self.host.monotonic_now();
         let (attempt, token) = self.resolve(id, &hold.into()).await?;
+        if let Some(attempt) = &attempt {
+            self.check_time_limit(&self.decided(id)?, Some(attempt))?;
+        }
         let offline_attempt = attempt.filter(|attempt| self.goes_on_offline(id, attempt));
         let mut renewed = renew(&self.host, address(id)?.as_str(), token).await.map_err(TaskError::from);
         if let Some(attempt) = &offline_attempt {
@@ -108,6 +112,7 @@ impl<H: Host> Tasks<H> {
             return Ok(renew(&self.host, address(id)?.as_str(), token).await?);
         }
         self.settle(id).await?;
+        self.check_room_again(id, attempt)?;
         let lease = Duration::from_millis(attempt.details.lease_ms);
         let take = Take { holder: attempt.worker.clone(), lease, request: self.host.new_request_id() };
         let plan = |task: &Task| {
@@ -141,6 +146,7 @@ impl<H: Host> Tasks<H> {
         if has_other_holder || !may_go_on(&task, &attempt) {
             return self.stop(id, &attempt);
         }
+        self.check_room_again(id, &attempt)?;
         locked(self.host.offline_state()).note_contact(id, &attempt.id, self.host.now().mono_ms());
         let host = self.host.read_replica(own_name);
         let kept = Attempt { outcome: Outcome::Running, ended_ms: None, provisional: true, host, ..attempt };
@@ -151,10 +157,37 @@ impl<H: Host> Tasks<H> {
         Ok(())
     }
 
+    /// An attempt that was given up can go on only if no other task has got its resources meanwhile.
+    fn check_room_again(&self, id: &str, attempt: &Attempt) -> Result<(), TaskError> {
+        let Some(pool) = attempt.details.pool.as_ref().filter(|_| attempt.outcome == Outcome::Lost) else {
+            return Ok(());
+        };
+        let used = self.with_index(|index| index.used_by_other_attempts(pool, &attempt.id));
+        let free = self.host.read_replica(|replica| Offer::of(replica, pool)).room.less(&used);
+        if free.covers(&self.decided(id)?.requires.needs) { Ok(()) } else { self.stop(id, attempt) }
+    }
+
+    /// Fails once an attempt has taken longer than its task allows. It keeps its lease, so its worker has time to stop.
+    pub(super) fn check_time_limit(&self, task: &Task, attempt: Option<&Attempt>) -> Result<(), TaskError> {
+        let Some((limit_ms, attempt)) = task.timeout_ms.zip(attempt) else { return Ok(()) };
+        let now = self.host.now();
+        // The arrival of the claim needs no wall clock. An attempt without such a claim is timed by the node that began it.
+        let age_ms = match task.is_held_by(attempt) && !attempt.offline {
+            true => self.host.read_replica(|replica| {
+                let document = replica.state().document(address(&task.id).ok()?.as_str())?;
+                replica.arrival_times().age_ms(document, task::ATTEMPT_ID, now)
+            }),
+            false => attempt.started_ms.map(|started_ms| now.wall_ms.saturating_sub(started_ms)),
+        };
+        if age_ms > Some(limit_ms) { Err(TaskError::TimedOut(limit_ms)) } else { Ok(()) }
+    }
+
     /// Refuses the request of a worker that has lost its task to another attempt.
     fn stop<T>(&self, id: &str, attempt: &Attempt) -> Result<T, TaskError> {
         if attempt.outcome == Outcome::Running {
-            self.record_settled(id, self.lost(attempt))?;
+            let mut lost = self.lost(attempt);
+            lost.details.was_refused = true;
+            self.record_settled(id, lost)?;
         }
         Err(TaskError::Superseded(id.to_owned()))
     }
@@ -195,6 +228,8 @@ impl<H: Host> Tasks<H> {
             return Err(TaskError::TooLong);
         }
         let (attempt, token) = self.resolve(id, &hold.into()).await?;
+        let overdue = attempt.as_ref().and_then(|attempt| self.as_failure_if_overdue(id, attempt, ended));
+        let ended = overdue.as_ref().unwrap_or(ended);
         if let Some(attempt) = attempt.as_ref().filter(|it| it.provisional || is_repeat(it, ended)) {
             return self.end_by_settlement(id, attempt, ended, None).await;
         }
@@ -209,6 +244,15 @@ impl<H: Host> Tasks<H> {
             Some(attempt) => self.end_by_settlement(id, &attempt, ended, Some(refusal)).await,
             None => Err(refusal),
         }
+    }
+
+    /// A task that is given back for its time limit would come again for ever.
+    fn as_failure_if_overdue(&self, id: &str, attempt: &Attempt, ended: &Ended) -> Option<Ended> {
+        if *ended != Ended::GivenBack || attempt.outcome == Outcome::GivenBack {
+            return None;
+        }
+        let overdue = self.check_time_limit(&self.decided(id).ok()?, Some(attempt)).err()?;
+        Some(Ended::Failed { error: overdue.to_string(), retry: true })
     }
 
     async fn end_under_lease(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, TaskError> {

@@ -3,7 +3,7 @@
 //! | field | merges | rule |
 //! |---|---|---|
 //! | `state`, `worker`, `attempt`, `attempt_id`, `round`, `not_before_ms`, `result`, `error`, `ended_under`, `expired` | decided by a quorum, under the lock of the task's document | legal transitions, one worker, one token |
-//! | `queue`, `payload`, `priority`, `max_attempts`, `backoff_ms`, `created_ms` | written once, when the task is created | |
+//! | `queue`, `payload`, `priority`, `max_attempts`, `backoff_ms`, `created_ms`, `worker_requirements`, `attempt_timeout_ms` | written once, when the task is created | |
 //! | `after`, `earlier_results`, `from_ms` | written once; plain writes cannot change them | the tasks that must be done first |
 //! | `pushed_clock`, `ended_clock` | written once; decided by a quorum | the writes that the task [brings](crate::handover) |
 //! | `offline` | `flag`, written once; plain writes cannot change it | the task goes on without a quorum: see [`offline`] |
@@ -15,9 +15,12 @@
 //! result. `max_attempts` limits the number of runs. After a lease has ended, the old worker and the new worker may run
 //! the task at the same time. They have different tokens.
 
+mod admissions;
 pub mod attempts;
+pub mod fit;
 pub mod foreign_fields;
 mod holding;
+pub mod metrics;
 pub mod offline;
 mod prerequisites;
 pub(crate) mod queue;
@@ -31,10 +34,11 @@ pub mod workflow;
 use std::collections::BTreeSet;
 
 pub use folkmoot_base::attempts::{ATTEMPTS, Attempt, Outcome};
+pub use folkmoot_base::requirements::Requirements;
 pub use folkmoot_base::task_state::TaskState;
 pub use folkmoot_base::tasks::{
-    AFTER, ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, Blocker, DUE_MS, EARLIER_RESULTS, FROM_MS, OFFLINE,
-    PUSHED_CLOCK, QUEUE_DEFAULT, QueueChange, TaskSpec,
+    AFTER, ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, Blocker, DELAY_MAX, DUE_MS, EARLIER_RESULTS, FROM_MS,
+    OFFLINE, PAUSED, PUSHED_CLOCK, QUEUE_DEFAULT, QueueChange, REQUIREMENTS, TIMEOUT_MS, TaskSpec,
 };
 use folkmoot_core::document::AddressError;
 pub use holding::{Hold, Renewed};
@@ -51,13 +55,15 @@ use super::name::{NameError, check_name};
 use crate::broken_as_write_error;
 use crate::deciding::DecideError;
 use crate::leases::LockError;
-use crate::workers::Withheld;
+use crate::workers::{LABELS_MAX, RESOURCES_MAX, Withheld};
 use crate::write::WriteError;
 
 /// The collection that holds the tasks and their agents.
 pub const COLLECTION: &str = "tasks";
 /// The highest allowed `max_attempts`.
 pub const ATTEMPTS_MAX: u32 = 1_000;
+/// A shorter time limit is more likely meant in seconds.
+const TIMEOUT_MS_MIN: u64 = 100;
 /// The maximum length of the error text of a failed attempt, in bytes.
 pub const ERROR_MAX: usize = 4_096;
 /// The fields that say what a task with prerequisites waits for. They never change.
@@ -118,6 +124,46 @@ pub enum TaskError {
     /// The pause has this many milliseconds, which is more than an hour.
     #[error("the pause before an attempt can be at most one hour, not {0} ms")]
     Wait(u64),
+    /// The delay has this many milliseconds, which is more than 366 days.
+    #[error("a task can be delayed by at most 366 days, not {0} ms")]
+    Delay(u64),
+    /// The time limit has this many milliseconds, which is out of range.
+    #[error("the time limit of an attempt must be between 100 ms and 366 days, not {0} ms")]
+    Timeout(u64),
+    /// The request names more resources, labels or queues than allowed.
+    #[error("this can name at most {max} {what}")]
+    TooMany {
+        /// What is counted.
+        what: &'static str,
+        /// The highest allowed number.
+        max: usize,
+    },
+    /// The worker could not take the task even if it had nothing else to do.
+    #[error("the task does not fit the worker `{worker}`: {reason}. `folkmoot worker update` sets labels and capacity")]
+    Unfit {
+        /// The worker whose capacity and labels count.
+        worker: String,
+        /// What it lacks.
+        reason: String,
+    },
+    /// The worker's other work leaves too little room for the task.
+    #[error("the task needs {needed} of `{resource}`, but only {free} are free on `{worker}`")]
+    NoRoom {
+        /// The worker whose capacity counts.
+        worker: String,
+        /// The scarce resource.
+        resource: String,
+        /// The amount that the task needs.
+        needed: u64,
+        /// The amount that is available.
+        free: u64,
+    },
+    /// The queue with this name hands out no tasks.
+    #[error("the queue `{0}` is paused, and hands out no tasks until `folkmoot queue resume`")]
+    Paused(String),
+    /// The attempt has taken longer than this many milliseconds.
+    #[error("the attempt has reached its time limit of {0} ms")]
+    TimedOut(u64),
     /// The retention has this many milliseconds, which is out of range.
     #[error("a retention must be between 1 s and 3,650 days, not {0} ms")]
     Retention(u64),
@@ -135,8 +181,8 @@ pub enum TaskError {
     Superseded(String),
     /// Members of an older version may still run.
     #[error(
-        "offline tasks need version 0.6 on all members: finish the upgrade. `folkmoot status` shows for whom the gate \
-         waits"
+        "offline tasks, requirements, time limits and pauses need version 0.6 on all members: finish the upgrade. \
+         `folkmoot status` shows for whom the gate waits"
     )]
     GateClosed,
     /// The id belongs to an agent of a task.
@@ -186,10 +232,18 @@ pub fn fields_of(spec: &TaskSpec, now_ms: u64) -> Result<Map<String, Json>, Task
     if !(1..=ATTEMPTS_MAX).contains(&spec.max_attempts) {
         return Err(TaskError::Attempts(spec.max_attempts));
     }
-    let longest = BACKOFF_MAX.as_millis() as u64;
-    if let Some(ms) = [spec.backoff_ms, spec.delay_ms].into_iter().find(|ms| *ms > longest) {
-        return Err(TaskError::Wait(ms));
+    if spec.backoff_ms > BACKOFF_MAX.as_millis() as u64 {
+        return Err(TaskError::Wait(spec.backoff_ms));
     }
+    let longest_ms = DELAY_MAX.as_millis() as u64;
+    if spec.delay_ms > longest_ms {
+        return Err(TaskError::Delay(spec.delay_ms));
+    }
+    if let Some(ms) = spec.timeout_ms.filter(|ms| !(TIMEOUT_MS_MIN..=longest_ms).contains(ms)) {
+        return Err(TaskError::Timeout(ms));
+    }
+    let requirements = spec.requirements();
+    check_requirements(&requirements)?;
     if spec.after.len() > PREREQUISITES_MAX {
         return Err(TaskError::Prerequisites(spec.after.len()));
     }
@@ -204,8 +258,27 @@ pub fn fields_of(spec: &TaskSpec, now_ms: u64) -> Result<Map<String, Json>, Task
     if spec.offline == Some(true) {
         fields[OFFLINE] = true.into();
     }
+    if !requirements.is_empty() {
+        fields[REQUIREMENTS] = json!(requirements);
+    }
+    if let Some(ms) = spec.timeout_ms {
+        fields[TIMEOUT_MS] = ms.into();
+    }
     let Json::Object(fields) = fields else { return Ok(Map::new()) };
     Ok(fields)
+}
+
+/// Refuses what no worker can have.
+pub fn check_requirements(Requirements { needs, labels, worker }: &Requirements) -> Result<(), TaskError> {
+    for (count, what, max) in [(needs.0.len(), "resources", RESOURCES_MAX), (labels.0.len(), "labels", LABELS_MAX)] {
+        if count > max {
+            return Err(TaskError::TooMany { what, max });
+        }
+    }
+    needs.0.keys().try_for_each(|resource| check_name("a resource", resource))?;
+    labels.0.keys().try_for_each(|label| check_name("a label", label))?;
+    labels.0.values().try_for_each(|value| check_name("a label's value", value))?;
+    worker.as_deref().map_or(Ok(()), check_worker)
 }
 
 /// True if the document with this id is a task. The collection also holds documents of the agents that work on tasks.
@@ -234,7 +307,15 @@ mod tests {
     fn task_fields_are_declared_and_decided_fields_have_the_type_quorum() {
         let schema = builtin(COLLECTION).unwrap();
         let fields = fields_of(&TaskSpec { after: vec!["a".into()], ..TaskSpec::default() }, 5).unwrap();
-        let plain = fields.keys().map(String::as_str).chain(["progress", "cancel", EARLIER_RESULTS, ATTEMPTS, OFFLINE]);
+        let plain = fields.keys().map(String::as_str).chain([
+            "progress",
+            "cancel",
+            EARLIER_RESULTS,
+            ATTEMPTS,
+            OFFLINE,
+            REQUIREMENTS,
+            TIMEOUT_MS,
+        ]);
         for name in plain {
             assert!(schema.field(name).is_some_and(|field| field.kind != FieldKind::Quorum), "{name}");
         }
@@ -247,8 +328,10 @@ mod tests {
     fn an_invalid_task_is_refused_with_the_reason() {
         let spec = TaskSpec { max_attempts: 0, ..TaskSpec::default() };
         assert_eq!(fields_of(&spec, 0), Err(TaskError::Attempts(0)));
-        let spec = TaskSpec { delay_ms: 3_600_001, ..TaskSpec::default() };
+        let spec = TaskSpec { backoff_ms: 3_600_001, ..TaskSpec::default() };
         assert_eq!(fields_of(&spec, 0), Err(TaskError::Wait(3_600_001)));
+        let delayed = |days: u64| fields_of(&TaskSpec { delay_ms: days * 86_400_000, ..TaskSpec::default() }, 0);
+        assert!(delayed(366).is_ok() && matches!(delayed(367), Err(TaskError::Delay(_))));
         let spec = TaskSpec { queue: String::new(), ..TaskSpec::default() };
         assert!(fields_of(&spec, 0).unwrap_err().to_string().contains("valid name for a queue"));
         assert!(serde_json::from_value::<TaskSpec>(json!({ "que": "x" })).is_err(), "a name that is misspelt");

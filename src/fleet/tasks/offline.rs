@@ -15,6 +15,7 @@ use folkmoot_core::engine::session::Dropped;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::attempts::own_name;
+use super::queue_index::Pick;
 use super::workflow::address;
 use super::{Attempt, Claim, OFFLINE, Outcome, TaskError, Tasks, retention, task};
 use crate::host::{Host, locked};
@@ -72,13 +73,13 @@ impl<H: Host> Tasks<H> {
     /// Gives an offline task to a worker without asking the voters. The claim has the token 0.
     pub(super) async fn claim_offline(
         &self,
-        id: &str,
+        Pick { id, pool, is_own_turn }: &Pick,
         worker: &str,
         lease: Duration,
-        is_own_turn: bool,
     ) -> Result<Claim<H::Time>, TaskError> {
         check_fence(&self.host)?;
         let asked = self.host.monotonic_now();
+        let ready_since_ms = self.ready_since_ms(id);
         let before = self.get(id)?;
         if let Some(worker) = before.worker.clone().filter(|_| before.state.is_held()) {
             let token = before.latest_attempt().map_or(0, |attempt| attempt.token);
@@ -92,6 +93,7 @@ impl<H: Host> Tasks<H> {
 
         let mut attempt = Attempt { offline: true, ..self.next_attempt(&before, self.new_attempt_id(), worker, lease) };
         attempt.details.inputs = inputs.provisional;
+        attempt.details.pool.clone_from(pool);
         self.record_provisional(id, attempt.clone())?;
         self.host.wait_durable().await?;
         if !is_own_turn {
@@ -101,6 +103,7 @@ impl<H: Host> Tasks<H> {
         let is_rival = |other: &Attempt| other.id != attempt.id && before.attempt_with(&other.id).is_none();
         if task.attempts.iter().any(is_rival) || !task.is_held_by(&attempt) {
             self.erase(id, &attempt)?;
+            self.with_index(|index| index.forget_attempt(id, &attempt.id));
             return Err(TaskError::Contended(id.to_owned()));
         }
 
@@ -115,6 +118,7 @@ impl<H: Host> Tasks<H> {
         });
         grant.writes_may_be_missing |= grant.clock.dropped.take() == Some(Dropped::Writes);
         grant.clock.entries.iter_mut().for_each(|entry| entry.is_own = false);
+        self.count_wait(&task.queue, ready_since_ms);
         Ok(Claim { task, results: inputs.results, lease, grant })
     }
 
@@ -220,8 +224,7 @@ pub(super) fn reached_hosts(replica: &Replica) -> BTreeSet<String> {
 
 /// True if the new tasks of this queue are offline tasks, unless they say otherwise.
 pub fn is_default_of(replica: &Replica, queue: &str) -> bool {
-    let view = replica.view(&format!("{}/{queue}", retention::COLLECTION));
-    view.is_some_and(|view| view.fields.get(OFFLINE).is_some_and(|value| *value == true)) && check_gate(replica).is_ok()
+    retention::is_on(replica, queue, OFFLINE)
 }
 
 /// Fails while members of version 0.5 may run, because they would know nothing of provisional attempts.

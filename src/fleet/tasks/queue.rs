@@ -1,4 +1,5 @@
-//! Hands out the tasks of a queue. Higher priorities come first, then older tasks.
+//! Hands out the tasks of a queue. Of those that [fit](super::fit) the worker, higher priorities come first, then older
+//! tasks.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -7,17 +8,19 @@ use std::time::Duration;
 
 use folkmoot_core::engine::paxos::decision::check_lease;
 
-use super::attempts::own_name;
-use super::offline::{self, TURN, reached_hosts};
-use super::{Claim, TaskError, Tasks, check_queue, check_worker};
+use super::offline::{self, TURN};
+use super::queue_index::{Pick, Wish};
+use super::{Claim, PAUSED, Task, TaskError, Tasks, check_queue, check_worker, retention};
 use crate::deciding::DecideError;
 use crate::host::{Host, either, locked, timeout_at};
 use crate::leases::LockError;
-use crate::workers::admit;
+use crate::workers::{Withheld, admit, check_takes_work};
 use crate::write::WriteError;
 
 /// The maximum time that a request waits for a task.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
+/// The number of queues that one claim can name.
+pub const QUEUES_MAX: usize = 64;
 /// The maximum number of failed claims in a row. At this limit, the request waits before it tries again.
 const LOST_MAX: usize = 64;
 /// A waiting request checks again after this time, even without a change.
@@ -30,13 +33,21 @@ pub struct Queue<H> {
     pub host: H,
     /// The name of the queue.
     pub name: String,
+    /// The queues from which a claim takes its task. The first one is `name`.
+    names: Vec<String>,
     allows_provisional: bool,
 }
 
 impl<H: Host> Queue<H> {
     /// Makes a handle whose operations run on `host`.
     pub fn on(host: H, name: &str) -> Self {
-        Self { host, name: name.to_owned(), allows_provisional: false }
+        Self { host, name: name.to_owned(), names: vec![name.to_owned()], allows_provisional: false }
+    }
+
+    /// Lets a claim also take tasks from these queues, as if all of them were one.
+    pub fn and(mut self, others: impl IntoIterator<Item = String>) -> Self {
+        self.names.extend(BTreeSet::from_iter(others).into_iter().filter(|other| *other != self.name));
+        self
     }
 
     /// Lets this node hand out offline tasks while it has no quorum.
@@ -71,9 +82,12 @@ impl<H: Host> Queue<H> {
     ) -> Result<Option<Claim<H::Time>>, TaskError> {
         let mut stop = pin!(stop);
         check_worker(worker)?;
-        check_queue(&self.name)?;
+        if self.names.len() > QUEUES_MAX {
+            return Err(TaskError::TooMany { what: "queues", max: QUEUES_MAX });
+        }
+        self.names.iter().try_for_each(|name| check_queue(name))?;
         check_lease(lease).map_err(LockError::from)?;
-        let tasks = Tasks::on(self.host.clone());
+        let tasks = self.tasks();
         if !self.may_work_offline() {
             tasks.check_quorum()?;
         }
@@ -98,7 +112,8 @@ impl<H: Host> Queue<H> {
                 return no_quorum.filter(|_| !is_offline).map_or(Ok(None), Err);
             }
             // The turn of this node for a task comes without a change.
-            let poll_interval = if is_offline && self.has_ready() { TURN / 2 } else { POLL_INTERVAL };
+            let poll_interval =
+                if is_offline && !self.with_ready_tasks().is_empty() { TURN / 2 } else { POLL_INTERVAL };
             let look = (now + self.next_due_in().min(poll_interval)).min(deadline);
             if either(&mut stop, timeout_at(&self.host, look, self.host.wait_for_change(changes))).await.is_ok() {
                 return Ok(None);
@@ -106,11 +121,23 @@ impl<H: Host> Queue<H> {
         }
     }
 
-    /// True if the request allows a provisional claim, and the queue has offline tasks or will get them.
+    /// Says why a worker gets no tasks here, or not all that fit it.
+    pub fn withheld(&self, worker: &str) -> Option<Withheld> {
+        let drained = self.host.read_replica(|replica| check_takes_work(replica, worker)).err();
+        drained.or_else(|| self.tasks().with_index(|index| index.refers_elsewhere(&self.host, &self.names, worker)))
+    }
+
+    fn tasks(&self) -> Tasks<H> {
+        Tasks::on(self.host.clone())
+    }
+
+    /// True if the request allows a provisional claim, and a queue has offline tasks or will get them.
     fn may_work_offline(&self) -> bool {
-        self.allows_provisional
-            && (Tasks::on(self.host.clone()).with_index(|index| index.has_offline_tasks(&self.name))
-                || self.host.read_replica(|replica| offline::is_default_of(replica, &self.name)))
+        let is_offline = |name: &String| {
+            self.tasks().with_index(|index| index.has_offline_tasks(name))
+                || self.host.read_replica(|replica| offline::is_default_of(replica, name))
+        };
+        self.allows_provisional && self.names.iter().any(is_offline)
     }
 
     async fn claim_now(
@@ -119,18 +146,18 @@ impl<H: Host> Queue<H> {
         lease: Duration,
         is_offline: bool,
     ) -> Result<Option<Claim<H::Time>>, TaskError> {
-        if !self.has_ready() || admit(&self.host, worker).await.is_err() {
+        if self.with_ready_tasks().is_empty() || admit(&self.host, worker).await.is_err() {
             return Ok(None);
         }
         let mut lost = BTreeSet::new();
-        let tasks = Tasks::on(self.host.clone());
-        let rank = self.rank();
+        let tasks = self.tasks();
         while lost.len() < LOST_MAX {
-            let picked = if is_offline { self.pick_offline(&lost) } else { self.pick(rank, &lost) };
-            let Some(picked) = picked else { return Ok(None) };
+            let wish = Wish { queues: &self.with_ready_tasks(), worker, is_offline, shunned: &lost };
+            let Some(pick) = tasks.with_index(|index| index.pick(&self.host, &wish)) else { return Ok(None) };
+            let picked = PickedTask { host: &self.host, pick };
             let claimed = match is_offline {
-                true => tasks.claim_offline(&picked.id, worker, lease, picked.is_own_turn).await,
-                false => tasks.claim_admitted(&picked.id, worker, lease).await,
+                true => tasks.claim_offline(&picked.pick, worker, lease).await,
+                false => tasks.claim_admitted(&picked.pick, worker, lease).await,
             };
             match claimed {
                 Ok(claim) => return Ok(Some(claim)),
@@ -144,67 +171,55 @@ impl<H: Host> Queue<H> {
                 ) => {}
                 // Skip a task that cannot be claimed, and continue with the next.
                 Err(TaskError::Decide(error @ (DecideError::TooLarge(_) | DecideError::Field { .. }))) => {
-                    tracing::warn!(task = picked.id, %error, "the task cannot be claimed");
+                    tracing::warn!(task = picked.pick.id, %error, "the task cannot be claimed");
                 }
                 Err(error) => return Err(error),
             }
-            lost.insert(picked.id.clone());
+            lost.insert(picked.pick.id.clone());
         }
         Ok(None)
     }
 
-    fn has_ready(&self) -> bool {
-        let mut queue_index = locked(self.host.queue_index());
-        queue_index.refresh(&self.host);
-        queue_index.has_ready(&self.name, self.host.now().mono_ms())
-    }
-
-    fn pick(&self, rank: usize, lost: &BTreeSet<String>) -> Option<PickedTask<'_, H>> {
-        let mut queue_index = locked(self.host.queue_index());
-        queue_index.refresh(&self.host);
-        let id = queue_index.pick(&self.name, rank, lost, self.host.now().mono_ms())?;
-        Some(PickedTask { host: &self.host, id, is_own_turn: true })
-    }
-
-    fn pick_offline(&self, lost: &BTreeSet<String>) -> Option<PickedTask<'_, H>> {
-        let (here, reached) = self.host.read_replica(|replica| (own_name(replica), reached_hosts(replica)));
-        let mut queue_index = locked(self.host.queue_index());
-        queue_index.refresh(&self.host);
-        let (id, is_own_turn) =
-            queue_index.pick_offline(&self.name, &here?, &reached, lost, self.host.now().mono_ms())?;
-        Some(PickedTask { host: &self.host, id, is_own_turn })
+    /// The queues that have a task that is due, and that are not paused.
+    fn with_ready_tasks(&self) -> Vec<String> {
+        let now_ms = self.host.now().mono_ms();
+        let mut names = self.names.clone();
+        self.tasks().with_index(|index| names.retain(|name| index.has_ready(name, now_ms)));
+        names.retain(|name| !self.host.read_replica(|replica| retention::is_on(replica, name, PAUSED)));
+        names
     }
 
     fn mark_contended(&self) {
-        locked(self.host.queue_index()).mark_contended(&self.name, self.host.now().mono_ms());
+        let mut index = locked(self.host.queue_index());
+        self.names.iter().for_each(|name| index.mark_contended(name, self.host.now().mono_ms()));
     }
 
     /// The time until the next task is due.
     fn next_due_in(&self) -> Duration {
-        let at_ms = locked(self.host.queue_index()).next_due_ms(&self.name);
+        let index = locked(self.host.queue_index());
+        let at_ms = self.names.iter().filter_map(|name| index.next_due_ms(name)).min();
         let now_ms = self.host.now().mono_ms();
         at_ms.map_or(Duration::MAX, |at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms).max(1)))
     }
-
-    /// The position of this node among the members that it sees. In a contended queue, the position decides which task
-    /// the node tries first.
-    fn rank(&self) -> usize {
-        self.host.read_replica(|replica| {
-            replica.peers().established_ids().filter(|other| *other < replica.id().node).count()
-        })
-    }
 }
 
-/// A task that this node is trying to claim. The index hides the task from other requests until this value is dropped.
-struct PickedTask<'a, H: Host> {
+/// A task that this node is trying to claim. Until this value is dropped, the index hides the task from other requests,
+/// and counts its resources as used.
+pub(super) struct PickedTask<'a, H: Host> {
     host: &'a H,
-    id: String,
-    /// False if another node without a quorum has more right to the task.
-    is_own_turn: bool,
+    pub pick: Pick,
+}
+
+impl<'a, H: Host> PickedTask<'a, H> {
+    /// Picks one particular task, if it fits the worker.
+    pub fn of_task(host: &'a H, task: &Task, worker: &str) -> Result<Self, TaskError> {
+        let pick = Tasks::on(host.clone()).with_index(|index| index.pick_task(host, task, worker))?;
+        Ok(Self { host, pick })
+    }
 }
 
 impl<H: Host> Drop for PickedTask<'_, H> {
     fn drop(&mut self) {
-        locked(self.host.queue_index()).put_back(&self.id);
+        locked(self.host.queue_index()).put_back(&self.pick.id);
     }
 }

@@ -1,6 +1,8 @@
 //! An in-memory index of the tasks of each queue, which is updated from the changes of their documents. So claims,
 //! counts and lists read no more tasks than they return.
 
+mod picking;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -11,24 +13,22 @@ use folkmoot_core::engine::Now;
 use folkmoot_core::engine::arrivals::STAMP_ERROR_MS;
 use folkmoot_core::engine::hooks::Mutant;
 
-use super::offline::Rivals;
+pub use self::picking::PATIENCE_MS;
+use self::picking::{PassedOver, ReadyTasks, Shape};
+pub(super) use self::picking::{Pick, Wish};
+use super::admissions::Admissions;
+use super::metrics::QueueMetrics;
 use super::prerequisites::{DependencyGraph, Edges, PrerequisiteCounts, PrerequisiteState};
 use super::tally::AttemptTally;
 use super::workflow::read;
-use super::{ATTEMPTS, Blocker, COLLECTION, Outcome, Task, TaskState, is_task};
+use super::{ATTEMPTS, Blocker, COLLECTION, Outcome, Requirements, Task, TaskState, is_task};
 use crate::host::{FellBehind, Host, read_fields};
 use crate::partitions::evidence;
+use crate::workers::Resources;
 
 /// The depth of a queue: the number of its tasks in each state.
 pub type Depth = BTreeMap<TaskState, u64>;
 
-/// The time for which a queue counts as contended after this node lost a task to another node.
-const CONTENDED_MS: u64 = 500;
-/// In a contended queue, a node skips `rank * CLAIM_STRIDE` tasks. The stride is roughly the number of tasks that one
-/// node claims at the same time.
-const CLAIM_STRIDE: usize = 4;
-/// A node without a quorum chooses among this many of the first offline tasks.
-const OFFLINE_CHOICE: usize = 64;
 /// A queue remembers this many of the nodes that have served its offline tasks.
 const SERVING_HOSTS_MAX: usize = 1_024;
 
@@ -74,6 +74,11 @@ pub struct QueueIndex {
     graph: DependencyGraph,
     /// Tasks that this node is asking a quorum about.
     busy: BTreeSet<String>,
+    admissions: Admissions,
+    /// For each pool of this node, the first task for which it has too little room.
+    passed_over: BTreeMap<String, PassedOver>,
+    /// Each distinct requirement, so that its tasks share one copy.
+    requirements: BTreeSet<Arc<Requirements>>,
     /// Pending tasks that somebody asked to cancel.
     cancel_requested: BTreeSet<String>,
     /// Tasks that reuse the id of a deleted task, and whose documents still show the decisions about that task.
@@ -83,6 +88,8 @@ pub struct QueueIndex {
     /// The same tasks, by worker.
     held_by: BTreeMap<String, BTreeSet<String>>,
     tally: AttemptTally,
+    /// The times that this node has measured. They outlast the tasks.
+    pub metrics: QueueMetrics,
     /// Tasks with a provisional entry. The value is true if its attempt has ended, so that the voters can settle it.
     unsettled: BTreeMap<String, bool>,
     /// Offline tasks with a running attempt, which need not be the one that holds the task.
@@ -99,6 +106,7 @@ struct IndexedTask {
     state: TaskState,
     cancel: bool,
     sort_key: QueueSortKey,
+    requires: Arc<Requirements>,
     /// No worker gets the task before this time. The time is in ms on the monotonic clock.
     due_ms: u64,
     /// When the task got its state, or when a pending task is due. This can be before the monotonic clock began.
@@ -130,10 +138,7 @@ struct IndexedQueue {
     by_age: BTreeSet<(TaskState, i64, Arc<str>)>,
     /// The highest `since_ms` of the tasks that a worker has or had.
     worked_ms: Option<i64>,
-    /// Tasks that can be handed out, in order.
-    ready: BTreeSet<(QueueSortKey, Arc<str>)>,
-    /// The offline tasks among them.
-    ready_offline: BTreeSet<(QueueSortKey, Arc<str>)>,
+    ready: ReadyTasks,
     /// The number of offline tasks, in any state.
     offline: u64,
     /// The nodes that have served offline tasks, each with the time of its last attempt, like `since_ms`.
@@ -210,6 +215,11 @@ impl QueueIndex {
         blockers
     }
 
+    /// Since when a pending task is ready for a worker, in ms on the monotonic clock.
+    pub(super) fn pending_since_ms(&self, id: &str) -> Option<i64> {
+        self.tasks.get(id).filter(|task| task.state == TaskState::Pending).map(|task| task.since_ms)
+    }
+
     /// True if this node has the task.
     pub fn contains(&self, id: &str) -> bool {
         self.tasks.contains_key(id)
@@ -237,9 +247,12 @@ impl QueueIndex {
             }
         }
         self.followed = Some(count);
+        self.admissions.expire(host.now().mono_ms());
     }
 
     fn read_all<H: Host>(&mut self, host: &H) {
+        self.admissions.doubt_all(host.now().mono_ms());
+        self.requirements.clear();
         (self.tasks, self.queues, self.graph, self.tally) = Default::default();
         self.cancel_requested.clear();
         self.with_leftovers.clear();
@@ -261,6 +274,9 @@ impl QueueIndex {
         self.with_leftovers.remove(address.id());
         self.with_leftovers.extend(task.iter().filter(|task| task.has_leftovers()).map(|task| task.id.clone()));
         self.index_attempts(address.id(), task.as_ref());
+        if !host.planted(Mutant::TaskRoomLeaks) || task.as_ref().is_some_and(|task| task.state.is_held()) {
+            self.admissions.update(address.id(), task.as_ref(), now.mono_ms());
+        }
         let Some(task) = task else { return self.update(address.id(), None, Edges::new()) };
         let [age_ms, state_age_ms, queue_age_ms, attempts_age_ms] = host.read_replica(|replica| {
             let document = replica.state().document(name);
@@ -349,6 +365,7 @@ impl QueueIndex {
     }
 
     fn set(&mut self, id: &str, brief: Option<IndexedTask>) {
+        let brief = brief.map(|brief| IndexedTask { requires: self.shared(brief.requires), ..brief });
         let old = self.tasks.remove_entry(id);
         if let Some((key, old)) = &old {
             self.cancel_requested.remove(id);
@@ -362,6 +379,10 @@ impl QueueIndex {
             pending.leave(key, old);
             if pending.ids.is_empty() {
                 self.queues.remove(&old.queue);
+            }
+            // Only the set and this task are left.
+            if Arc::strong_count(&old.requires) == 2 {
+                self.requirements.remove(&old.requires);
             }
         }
         let Some(brief) = brief else { return };
@@ -379,68 +400,32 @@ impl QueueIndex {
         self.tasks.insert(key, brief);
     }
 
-    /// True if a task of the queue is due.
-    pub(super) fn has_ready(&mut self, queue: &str, now_ms: u64) -> bool {
-        let Some(pending) = self.queues.get_mut(queue) else { return false };
-        pending.move_due(now_ms, &self.tasks);
-        !pending.ready.is_empty()
+    fn shared(&mut self, requires: Arc<Requirements>) -> Arc<Requirements> {
+        let shared = self.requirements.get(&requires).cloned().unwrap_or(requires);
+        self.requirements.insert(shared.clone());
+        shared
     }
 
-    /// Picks a task that is due, and hides it until `put_back` is called. Normally it picks the first task. In a
-    /// contended queue, it picks a later task of the same priority, so that nodes do not collide. `rank` is the
-    /// position of this node among the members.
-    pub fn pick(&mut self, queue: &str, rank: usize, shunned: &BTreeSet<String>, now_ms: u64) -> Option<String> {
-        let pending = self.queues.get_mut(queue)?;
-        pending.move_due(now_ms, &self.tasks);
-        let after = if pending.contended_until_ms > now_ms { rank * CLAIM_STRIDE } else { 0 };
-        let is_free = |id: &str| !self.busy.contains(id) && !shunned.contains(id);
-        let mut free = pending.ready.iter().filter(|(_, id)| is_free(id)).peekable();
-        let ((urgency, _), _) = *free.peek()?;
-        let (_, id) = free.take_while(|((of, _), _)| of == urgency).take(after + 1).last()?;
-        let id = id.to_string();
-        self.busy.insert(id.clone());
-        Some(id)
+    /// The resources that tasks use on a worker. For a host, that includes those of its automatic workers.
+    pub fn used_by_tasks(&self, pool: &str) -> Resources {
+        self.admissions.used(pool, None)
     }
 
-    /// Like [`QueueIndex::pick`], for a node without a quorum, which is called `here`. Also returns whether it is the
-    /// turn of that node among the `reached` ones.
-    pub(super) fn pick_offline(
-        &mut self,
-        queue: &str,
-        here: &str,
-        reached: &BTreeSet<String>,
-        shunned: &BTreeSet<String>,
-        now_ms: u64,
-    ) -> Option<(String, bool)> {
-        let pending = self.queues.get_mut(queue)?;
-        pending.move_due(now_ms, &self.tasks);
-        let age_ms = |since_ms: i64| now_ms.saturating_sub_signed(since_ms);
-        let rivals = Rivals::new(here, reached, |name| pending.serving_hosts.get(name).copied().map(age_ms));
-        let is_free = |id: &str| !self.busy.contains(id) && !shunned.contains(id);
-        let mut free = pending.ready_offline.iter().filter(|(_, id)| is_free(id)).peekable();
-        let ((urgency, _), _) = *free.peek()?;
-        let first = free.take_while(|((of, _), _)| of == urgency).take(OFFLINE_CHOICE);
-        let (id, is_own_turn) = rivals.choose(first.map(|(_, id)| (&**id, age_ms(self.tasks[id].since_ms))))?;
-        let id = id.to_owned();
-        self.busy.insert(id.clone());
-        Some((id, is_own_turn))
+    /// Each worker on which tasks use resources, with their sum.
+    pub fn resources_in_use(&self) -> impl Iterator<Item = (&str, Resources)> {
+        self.admissions.pools(None).map(|pool| (pool, self.used_by_tasks(pool)))
+    }
+
+    pub(super) fn used_by_other_attempts(&self, pool: &str, attempt_id: &str) -> Resources {
+        self.admissions.used(pool, Some(attempt_id))
+    }
+
+    pub(super) fn forget_attempt(&mut self, id: &str, attempt_id: &str) {
+        self.admissions.forget(id, attempt_id);
     }
 
     pub(super) fn has_offline_tasks(&self, queue: &str) -> bool {
         self.queues.get(queue).is_some_and(|indexed| indexed.offline > 0)
-    }
-
-    /// Marks the queue as contended after another node won a task. The mark expires, because the other nodes may stop
-    /// claiming tasks.
-    pub fn mark_contended(&mut self, queue: &str, now_ms: u64) {
-        if let Some(pending) = self.queues.get_mut(queue).filter(|pending| pending.contended_until_ms <= now_ms) {
-            pending.contended_until_ms = now_ms + CONTENDED_MS;
-        }
-    }
-
-    /// Offers a task again after an attempt to claim it.
-    pub fn put_back(&mut self, id: &str) {
-        self.busy.remove(id);
     }
 
     /// The time when the next task of the queue is due, in ms on the monotonic clock.
@@ -568,6 +553,7 @@ impl IndexedTask {
             state: task.state,
             cancel: task.cancel,
             sort_key: (Reverse(task.priority), (task.created_ms.min(limit_ms), task.created_ms)),
+            requires: Arc::new(task.requires.clone()),
             due_ms: now.mono_ms() + task.not_before_ms.saturating_sub(now.wall_ms),
             since_ms: signed(now.mono_ms()).saturating_sub(lasted_ms),
             holder: task.worker.clone().filter(|_| task.state.is_held()),
@@ -598,6 +584,10 @@ impl IndexedTask {
             state if state.is_finished() || self.awaited.stuck > 0 => PrerequisiteState::Stuck,
             _ => PrerequisiteState::Open,
         }
+    }
+
+    fn shape(&self) -> Shape {
+        (self.requires.clone(), self.is_offline)
     }
 
     fn is_blocked(&self) -> bool {
@@ -631,12 +621,9 @@ impl IndexedQueue {
             self.stuck -= u64::from(brief.awaited.stuck > 0);
         }
         self.by_age.remove(&(brief.state, brief.since_ms, id.clone()));
-        self.ready.remove(&(brief.sort_key, id.clone()));
+        self.ready.remove(id, brief);
         self.later.remove(&(brief.due_ms, id.clone()));
-        if brief.is_offline {
-            self.offline -= 1;
-            self.ready_offline.remove(&(brief.sort_key, id.clone()));
-        }
+        self.offline -= u64::from(brief.is_offline);
     }
 
     fn note_serving_host(&mut self, name: String, at_ms: i64) {
@@ -673,8 +660,7 @@ impl IndexedQueue {
             let Some((_, id)) = self.later.pop_first() else { return };
             if let Some(brief) = tasks.get(&id) {
                 self.by_age.insert((brief.state, brief.since_ms, id.clone()));
-                self.ready_offline.extend(brief.is_offline.then(|| (brief.sort_key, id.clone())));
-                self.ready.insert((brief.sort_key, id));
+                self.ready.insert(id, brief);
             }
         }
     }

@@ -16,8 +16,9 @@ use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::paxos::Decision;
 use serde_json::{Map, Value as Json};
 
+use super::offline::check_gate;
 use super::workflow::address;
-use super::{Ended, OFFLINE, QueueChange, Task, TaskError, TaskState, Tasks, task};
+use super::{Ended, OFFLINE, PAUSED, QueueChange, Task, TaskError, TaskState, Tasks, task};
 use crate::deciding::{decide, read_decided};
 use crate::host::{Host, read_fields};
 use crate::wall_clock::plausible_ms;
@@ -80,8 +81,9 @@ pub fn edits(change: impl Into<QueueChange>) -> Result<Vec<Edit>, TaskError> {
         false => Err(TaskError::Retention(ms)),
     };
     let fields = [("retention_ms", change.retention_ms), ("failed_retention_ms", change.failed_retention_ms)];
-    let offline = change.offline.map(|is_on| Ok(Edit::set(OFFLINE, is_on)));
-    fields.into_iter().filter_map(|(field, ms)| Some(set(field, ms?))).chain(offline).collect()
+    let switches = [(OFFLINE, change.offline), (PAUSED, change.paused)];
+    let switches = switches.into_iter().filter_map(|(field, is_on)| Some(Ok(Edit::set(field, is_on?))));
+    fields.into_iter().filter_map(|(field, ms)| Some(set(field, ms?))).chain(switches).collect()
 }
 
 /// Reads the retention of a queue. A plain write can store an invalid value. That counts as the longest retention.
@@ -92,6 +94,12 @@ pub fn read(replica: &Replica, queue: &str) -> Retention {
         None => default,
     };
     Retention { retention_ms: ms("retention_ms", DAY_MS), failed_retention_ms: ms("failed_retention_ms", 7 * DAY_MS) }
+}
+
+/// True if a setting of the queue is on. While the gate is closed, such a field can only be a user's own.
+pub fn is_on(replica: &Replica, queue: &str, field: &str) -> bool {
+    let view = replica.view(&format!("{COLLECTION}/{queue}"));
+    view.is_some_and(|view| view.fields.get(field).is_some_and(|value| *value == true)) && check_gate(replica).is_ok()
 }
 
 /// Deletes a task whose retention has ended, unless it has changed since it was read. Call this on a voter.

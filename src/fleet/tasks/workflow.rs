@@ -9,13 +9,14 @@ use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use folkmoot_core::engine::session::{Dropped, SessionToken};
 use serde_json::{Map, Value as Json};
 
-use super::queue_index::QueueIndex;
+use super::queue::PickedTask;
+use super::queue_index::{Pick, QueueIndex};
 use super::retention::creation_ms;
 use super::settlement::foresee;
 use super::task::{ENDED_CLOCK, PUSHED_CLOCK};
 use super::{
-    ATTEMPTS, Attempt, COLLECTION, EARLIER_RESULTS, Ended, Hold, OFFLINE, Task, TaskError, TaskSpec, TaskState,
-    fields_of, foreign_fields, is_task, offline, task,
+    ATTEMPTS, Attempt, COLLECTION, EARLIER_RESULTS, Ended, Hold, OFFLINE, PAUSED, Task, TaskError, TaskSpec, TaskState,
+    fields_of, foreign_fields, is_task, offline, retention, task,
 };
 use crate::deciding::{DecideError, Decided, decide, read_decided};
 use crate::handover;
@@ -120,12 +121,11 @@ impl<H: Host> Tasks<H> {
         let exists = self.get(id).is_ok();
         let created_ms = if exists { self.host.now().wall_ms } else { creation_ms(&self.host, &address(id)?).await };
         let mut fields = fields_of(spec, created_ms)?;
-        match spec.offline {
-            Some(true) => self.host.read_replica(offline::check_gate)?,
-            None if self.host.read_replica(|replica| offline::is_default_of(replica, &spec.queue)) => {
-                fields.insert(OFFLINE.to_owned(), true.into());
-            }
-            _ => {}
+        if spec.offline == Some(true) || spec.timeout_ms.is_some() || !spec.requirements().is_empty() {
+            self.host.read_replica(offline::check_gate)?;
+        }
+        if spec.offline.is_none() && self.host.read_replica(|replica| offline::is_default_of(replica, &spec.queue)) {
+            fields.insert(OFFLINE.to_owned(), true.into());
         }
         // If the task exists, its creator must learn that, also after the prerequisites have been deleted.
         if !spec.after.is_empty() && self.get(id).is_err() {
@@ -177,12 +177,21 @@ impl<H: Host> Tasks<H> {
     /// [`LeaseKeeper`](crate::leases::LeaseKeeper) warns you before the lease ends.
     pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TaskError> {
         admit(&self.host, worker).await?;
-        if self.allows_provisional && self.works_offline() && self.get(id)?.offline {
+        let task = self.get(id)?;
+        if self.host.read_replica(|replica| retention::is_on(replica, &task.queue, PAUSED)) {
+            return Err(TaskError::Paused(task.queue));
+        }
+        let picked = (!task.requires.is_empty()).then(|| PickedTask::of_task(&self.host, &task, worker)).transpose();
+        // If the task has a worker or has ended, that is the better reason to give.
+        let picked = picked.map_err(|unfit| task::check_claim(&task, worker, u64::MAX).err().unwrap_or(unfit))?;
+        let unpicked = Pick { id: id.to_owned(), pool: None, is_own_turn: false };
+        let pick = picked.as_ref().map_or(&unpicked, |picked| &picked.pick);
+        if self.allows_provisional && self.works_offline() && task.offline {
             check_lease(lease).map_err(LockError::from)?;
-            return self.claim_offline(id, worker, lease, false).await;
+            return self.claim_offline(pick, worker, lease).await;
         }
         self.refresh_prerequisites(id).await?;
-        let claimed = self.claim_admitted(id, worker, lease).await;
+        let claimed = self.claim_admitted(pick, worker, lease).await;
         if let Err(TaskError::State { state, .. }) = &claimed
             && state.is_held()
             && let Lock { token, held: Some(held), .. } = read_lock(&self.host, address(id)?.as_str()).await?
@@ -195,7 +204,7 @@ impl<H: Host> Tasks<H> {
     /// Claims a task for a worker that was admitted. If the task is already claimed, this does not look up its holder.
     pub(super) async fn claim_admitted(
         &self,
-        id: &str,
+        Pick { id, pool, .. }: &Pick,
         worker: &str,
         lease: Duration,
     ) -> Result<Claim<H::Time>, TaskError> {
@@ -203,6 +212,7 @@ impl<H: Host> Tasks<H> {
         let request = self.host.new_request_id();
         let take = Take { holder: worker.to_owned(), lease, request };
         self.settle_before_claim(id).await?;
+        let ready_since_ms = self.ready_since_ms(id);
         let attempt_id = self.host.read_replica(offline::check_gate).is_ok().then(|| self.new_attempt_id());
         if attempt_id.is_some() {
             foreign_fields::set_aside(&self.host, id)?;
@@ -213,9 +223,12 @@ impl<H: Host> Tasks<H> {
         if let Some(attempt_id) = &attempt_id {
             let Task { attempt: number, round, .. } = Task::of(id, &decided.fields, Vec::new());
             let attempt = self.next_attempt(&task, attempt_id.clone(), worker, lease);
-            let attempt = Attempt { number, round, token: grant.token, ..attempt };
-            // A node that takes no writes still hands out tasks.
-            _ = self.record_settled(id, attempt.clone());
+            let mut attempt = Attempt { number, round, token: grant.token, ..attempt };
+            attempt.details.pool.clone_from(pool);
+            if let Err(error) = self.record_claim(id, &attempt).await {
+                _ = self.end(id, grant.token, &Ended::GivenBack).await;
+                return Err(error);
+            }
             task.attempts.retain(|other| other.id != attempt.id);
             task.attempts.push(attempt);
         }
@@ -235,10 +248,23 @@ impl<H: Host> Tasks<H> {
                 TaskError::Contended(id.to_owned())
             }
             Ok(()) if !inputs.blockers.is_empty() => TaskError::Blocked(inputs.blockers),
-            Ok(()) => return Ok(Claim { task, results: inputs.results, lease, grant }),
+            Ok(()) => {
+                self.count_wait(&task.queue, ready_since_ms);
+                return Ok(Claim { task, results: inputs.results, lease, grant });
+            }
         };
         self.end(id, grant.token, &Ended::GivenBack).await?;
         Err(refusal)
+    }
+
+    /// A node that takes no writes still hands out tasks, unless it must remember their resources through a crash.
+    async fn record_claim(&self, id: &str, attempt: &Attempt) -> Result<(), TaskError> {
+        let recorded = self.record_settled(id, attempt.clone());
+        if attempt.details.pool.is_some() {
+            recorded?;
+            self.host.wait_durable().await?;
+        }
+        Ok(())
     }
 
     /// Settles the reports that this node sees, and fails if an attempt goes on without the voters.
@@ -336,7 +362,13 @@ impl<H: Host> Tasks<H> {
         let holder = self.host.read_replica(|replica| replica.id().node.to_string());
         let take = Take { holder, lease: Duration::from_secs(1), request: self.host.new_request_id() };
         self.settle(id).await?;
-        let plan = |task: &Task| Ok(self.with_writes(task, None, task::take_back(task, take.clone())?));
+        let plan = |task: &Task| {
+            let mut decision = task::take_back(task, take.clone())?;
+            if let Err(overdue) = self.check_time_limit(task, task.latest_attempt()) {
+                decision.set.push(("error".to_owned(), Some(overdue.to_string().into())));
+            }
+            Ok(self.with_writes(task, None, decision))
+        };
         let before = self.decided(id)?;
         let (task, decided) = self.decide(id, plan).await?;
         let attempt_id = decided.fields.get(task::ATTEMPT_ID).and_then(Json::as_str).unwrap_or_default();

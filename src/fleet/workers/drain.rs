@@ -26,6 +26,17 @@ pub enum Withheld {
     /// The worker with this name has left.
     #[error("worker `{0}` has left, and gets no new work until `folkmoot worker register {0}`")]
     Gone(String),
+    /// Only the node of the worker's host hands out its resources.
+    #[error(
+        "only the node `{node}` hands out tasks that need the resources of `{pool}`: let the worker use the node of \
+         its own host"
+    )]
+    OtherNode {
+        /// The worker whose capacity counts.
+        pool: String,
+        /// The name of its node.
+        node: String,
+    },
 }
 
 /// Like [`check_takes_work`]. But a node that is back from a restart or a partition first catches up: it reaches the

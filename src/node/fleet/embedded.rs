@@ -26,7 +26,7 @@ use futures::{FutureExt, StreamExt};
 use serde_json::Value as Json;
 
 use super::tasks::{RawQueue, Tasks};
-use super::workers::{Workers, record_implicit_heartbeat};
+use super::workers::record_implicit_heartbeat;
 use crate::SessionToken;
 use crate::cluster::lock::{Grant, RawLock, acquire_for_client, release_undelivered};
 use crate::data::DataNode;
@@ -231,9 +231,9 @@ impl Backend for Embedded {
             note_contact(&self.0, worker, host.as_deref());
             let queue = RawQueue::of(&self.0, queue).allowing_provisional(true);
             let claim = queue.claim_unless(worker, *lease, wait, caller.left()).await?;
-            Ok(match (claim, Workers::of(&self.0).withheld(worker)) {
+            Ok(match (claim, queue.withheld(worker)) {
                 (Some(claim), _) => NextTask::Claimed(Box::new(claimed(&self.0, claim))),
-                (None, Some(reason)) => NextTask::Drained(reason.to_string()),
+                (None, Some(reason)) => NextTask::Drained(reason),
                 (None, None) => NextTask::Nothing,
             })
         })
@@ -241,7 +241,7 @@ impl Backend for Embedded {
 }
 
 /// The requests of a worker also count as its heartbeats.
-fn note_contact(node: &DataNode, worker: &str, host: Option<&str>) {
+pub(super) fn note_contact(node: &DataNode, worker: &str, host: Option<&str>) {
     record_implicit_heartbeat(node, ImplicitHeartbeat { worker, host, node: None, may_write: true });
 }
 
@@ -302,7 +302,9 @@ fn not_renewed(error: TaskError) -> NotRenewed {
     match error {
         TaskError::Lock(error @ (LockError::NotHolder { .. } | LockError::Held { .. })) => NotRenewed::Refused(error),
         TaskError::Lock(error) => NotRenewed::Failed(error),
-        TaskError::Superseded(_) | TaskError::NotFound(_) => NotRenewed::Refused(LockError::Invalid(error.to_string())),
+        TaskError::Superseded(_) | TaskError::TimedOut(_) | TaskError::NotFound(_) => {
+            NotRenewed::Refused(LockError::Invalid(error.to_string()))
+        }
         error => NotRenewed::Failed(LockError::Invalid(error.to_string())),
     }
 }

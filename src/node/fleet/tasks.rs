@@ -58,6 +58,21 @@ impl RawQueue {
         Self(self.0.allowing_provisional(is_allowed))
     }
 
+    /// Lets a claim also take tasks from these queues.
+    pub fn and(self, others: impl IntoIterator<Item = String>) -> Self {
+        Self(self.0.and(others))
+    }
+
+    /// Says why a worker gets no tasks here, or not all that fit it.
+    pub fn withheld(&self, worker: &str) -> Option<String> {
+        self.0.withheld(worker).map(|reason| reason.to_string())
+    }
+
+    /// True if this queue hands out no tasks.
+    pub fn is_paused(&self) -> bool {
+        self.0.host.read_replica(|replica| retention::is_on(replica, &self.0.name, tasks::PAUSED))
+    }
+
     /// Adds a new task to this queue, and returns its id.
     pub async fn push(&self, spec: &TaskSpec) -> Result<(String, Receipt), Error> {
         let id = format!("{:032x}", rand::random::<u128>());
@@ -88,7 +103,7 @@ impl RawQueue {
     /// Changes the settings of this queue. This works without a quorum.
     pub async fn set(&self, change: QueueChange) -> Result<Receipt, TaskError> {
         check_queue(&self.0.name)?;
-        if change.offline == Some(true) {
+        if change.offline == Some(true) || change.paused == Some(true) {
             self.0.host.if_intact(|| self.0.host.read_replica(offline::check_gate))??;
         }
         let edit = DocumentWrite::edit(Address::new(retention::COLLECTION, &self.0.name)?, retention::edits(change)?);
@@ -265,7 +280,9 @@ impl Tasks {
         self.0.host.check_has_data()?;
         let tasks = self.0.clone();
         let id = id.to_owned();
-        let WorkOptions { worker, lease, .. } = options.clone();
+        let WorkOptions { worker, lease, host, .. } = options.clone();
+        host.iter().chain([&worker]).try_for_each(|name| tasks::check_worker(name))?;
+        embedded::note_contact(&tasks.host, &worker, host.as_deref());
         let request = async move { Ok(embedded::claimed(&tasks.host, tasks.claim(&id, &worker, lease).await?)) };
         guard_claim(embedded::handle(&self.0.host), lease, request).await
     }

@@ -382,6 +382,9 @@ impl Workers {
             let others = capacity.placements().0.into_iter().filter(|placed| !placed.thing.starts_with("vms/"));
             others.for_each(|it| taken.entry(capacity.worker.clone()).or_default().add(&resources_of(&it.amounts)));
         }
+        Tasks::of(&self.node).0.with_index(|index| {
+            index.resources_in_use().for_each(|(pool, used)| taken.entry(pool.to_owned()).or_default().add(&used));
+        });
         taken
     }
 

@@ -101,7 +101,7 @@ pub(crate) fn operations(api: &mut Operations) {
              before the lease ends unless you renew it. Pass the token to every system that the work writes to. \
              That system must reject any token lower than the highest one it has seen.",
         )
-        .problems(&[Kind::Drained])
+        .problems(&[Kind::Drained, Kind::NoRoom])
         .problems_of(DECIDES);
     api.on("PUT /v1/tasks/{id}/claim", "renewTask", renew)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
@@ -170,8 +170,8 @@ pub(crate) fn operations(api: &mut Operations) {
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
         .honours_key()
         .description(
-            "Sets how long the queue keeps finished tasks, which also applies to those that have already finished, and \
-             whether its new tasks are offline tasks.",
+            "Sets how long the queue keeps finished tasks, which also applies to those that have already finished, \
+             whether its new tasks are offline tasks, and whether it is paused.",
         )
         .problems_of(WRITES);
     api.on("POST /v1/queues/{queue}/retry", "retryQueue", retry_queue)
@@ -198,7 +198,8 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/queues/{queue}/claim", "claimFromQueue", claim_next)
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
         .description(
-            "Claims the next task of a queue for a worker, for a lease. High priorities come first, then old tasks. \
+            "Claims the next task of a queue for a worker, for a lease. Of those that fit the worker, high \
+             priorities come first, then old tasks. \
              The request waits for at most `wait_ms`. If there is no task, or if the worker is drained, `task` is \
              null. The request adds the worker to the list of workers, and counts as its heartbeat.",
         )
@@ -287,9 +288,17 @@ async fn admit_prerequisites(req: &ApiRequest, after: &[String]) -> HandlerResul
     if after.is_empty() { Ok(()) } else { req.wait_for_others().await }
 }
 
-async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaimRequest) -> HandlerResult<TaskClaim> {
+async fn claim(
+    req: ApiRequest,
+    TaskClaimRequest { worker, lease_ms, host }: TaskClaimRequest,
+) -> HandlerResult<TaskClaim> {
     req.wait_for_others().await?;
     admit_prerequisites(&req, &req.node.tasks().get(req.name())?.after).await?;
+    // A worker must be known before its claim, to share the capacity and the labels of its host.
+    if let Some(host) = &host {
+        [host, &worker].into_iter().try_for_each(|name| check_worker(name))?;
+        note_contact(&req, &worker, Some(host));
+    }
     // The voters may decide the claim after its client has disconnected, and then somebody has to give the task back.
     // The claim owns the request, whose permit limits how many run at once.
     let host = req.node.data().clone();
@@ -428,8 +437,17 @@ fn counted(req: &ApiRequest, activity: QueueActivity) -> HandlerResult<QueueView
     let QueueActivity { queue, depth, blocked, stuck, waiting_ms, .. } = activity;
     let count = |state| (state, depth.get(&state).copied().unwrap_or_default());
     let settings = RawQueue::of(req.node.data(), &queue);
-    let (offline, retention) = (settings.is_offline(), settings.retention()?);
-    Ok(QueueView { queue, tasks: TaskState::ALL.map(count).into(), blocked, stuck, waiting_ms, offline, retention })
+    let (offline, paused, retention) = (settings.is_offline(), settings.is_paused(), settings.retention()?);
+    Ok(QueueView {
+        queue,
+        tasks: TaskState::ALL.map(count).into(),
+        blocked,
+        stuck,
+        waiting_ms,
+        offline,
+        paused,
+        retention,
+    })
 }
 
 async fn queues(req: ApiRequest) -> HandlerResult<Queues> {
@@ -481,13 +499,14 @@ async fn claim_next(req: ApiRequest, request: QueueClaimRequest) -> HandlerResul
 
 async fn claim_next_unless(
     req: ApiRequest,
-    QueueClaimRequest { worker, lease_ms, wait_ms, host }: QueueClaimRequest,
+    QueueClaimRequest { worker, lease_ms, wait_ms, host, other_queues }: QueueClaimRequest,
     stop: impl Future<Output = ()> + Send,
 ) -> HandlerResult<QueueClaim> {
     let lease = Duration::from_millis(lease_ms);
     let wait = req.wait(wait_ms).await?;
     host.iter().chain([&worker]).try_for_each(|name| check_worker(name))?;
-    let queue = RawQueue::of(req.node.data(), req.name()).allowing_provisional(allows_provisional(&req));
+    let queue =
+        RawQueue::of(req.node.data(), req.name()).and(other_queues).allowing_provisional(allows_provisional(&req));
     let mut claiming = std::pin::pin!(queue.claim_unless(&worker, lease, wait, stop));
     let claim = loop {
         note_contact(&req, &worker, host.as_deref());
@@ -496,7 +515,7 @@ async fn claim_next_unless(
         }
     };
     let Some(claim) = claim else {
-        let drained = req.node.workers().withheld(&worker).map(|reason| reason.to_string());
+        let drained = queue.withheld(&worker);
         return Ok(QueueClaim::Nothing { task: (), drained });
     };
     undo_if_left(&req, &claim).await?;
@@ -517,7 +536,11 @@ impl From<TaskError> for Problem {
                 Self::new(Kind::Held, said).with("holder", worker).with("token", token)
             }
             TaskError::Withheld(_) => Self::new(Kind::Drained, said),
-            TaskError::Superseded(_) => Self::new(Kind::NotHolder, said),
+            TaskError::Superseded(_) | TaskError::TimedOut(_) => Self::new(Kind::NotHolder, said),
+            TaskError::NoRoom { resource, needed, free, .. } => {
+                unchanged(Kind::NoRoom).with("resource", resource).with("needed", needed).with("free", free)
+            }
+            TaskError::Unfit { .. } | TaskError::Paused(_) => unchanged(Kind::WrongState),
             TaskError::Contended(_) => Self::new(Kind::Busy, said),
             TaskError::State { state, .. } => unchanged(Kind::WrongState).with("state", state.name()),
             TaskError::Cancelled

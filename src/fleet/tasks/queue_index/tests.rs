@@ -1,4 +1,6 @@
+use super::picking::CONTENDED_MS;
 use super::*;
+use crate::tasks::fit::Offer;
 
 #[test]
 fn a_task_from_a_fast_clock_comes_before_tasks_that_arrived_later() {
@@ -19,8 +21,18 @@ fn brief(state: TaskState, priority: i64, created_ms: u64, due_ms: u64) -> Optio
     Some(IndexedTask { queue, state, sort_key, due_ms, since_ms: due_ms as i64, ..new })
 }
 
+/// Picks for a worker without labels or capacity, at a node with this `rank` among the members.
+fn pick(index: &mut QueueIndex, queue: &str, rank: usize, shunned: &BTreeSet<String>, now_ms: u64) -> Option<String> {
+    index.has_ready(queue, now_ms);
+    let wish = Wish { queues: &[queue.to_owned()], worker: "ash", is_offline: false, shunned };
+    let fitting = index.fitting(&wish, &Offer::default(), &Resources::default(), None);
+    let id = index.choose_with_quorum(&wish, fitting, || rank, now_ms)?.to_owned();
+    index.busy.insert(id.clone());
+    Some(id)
+}
+
 fn drain(queue_index: &mut QueueIndex, now_ms: u64) -> Vec<String> {
-    std::iter::from_fn(|| queue_index.pick("q", 0, &BTreeSet::new(), now_ms)).collect()
+    std::iter::from_fn(|| pick(queue_index, "q", 0, &BTreeSet::new(), now_ms)).collect()
 }
 
 #[test]
@@ -45,21 +57,21 @@ fn in_a_contended_queue_each_node_starts_at_its_own_offset() {
     let mut queue_index = QueueIndex::default();
     (0..9).for_each(|n| queue_index.set(&n.to_string(), brief(TaskState::Pending, 0, n, 0)));
     let none = BTreeSet::new();
-    assert_eq!(queue_index.pick("q", 1, &none, 0).as_deref(), Some("0"), "the queue is not contended yet");
+    assert_eq!(pick(&mut queue_index, "q", 1, &none, 0).as_deref(), Some("0"), "the queue is not contended yet");
     queue_index.mark_contended("q", 0);
     let shunned = BTreeSet::from(["1".to_owned()]);
-    assert_eq!(queue_index.pick("q", 0, &shunned, 0).as_deref(), Some("2"));
-    assert_eq!(queue_index.pick("q", 1, &none, 0).as_deref(), Some("6"));
-    assert_eq!(queue_index.pick("q", 7, &none, 0).as_deref(), Some("8"));
+    assert_eq!(pick(&mut queue_index, "q", 0, &shunned, 0).as_deref(), Some("2"));
+    assert_eq!(pick(&mut queue_index, "q", 1, &none, 0).as_deref(), Some("6"));
+    assert_eq!(pick(&mut queue_index, "q", 7, &none, 0).as_deref(), Some("8"));
     queue_index.set("urgent", brief(TaskState::Pending, 5, 9, 0));
-    assert_eq!(queue_index.pick("q", 7, &none, 0).as_deref(), Some("urgent"), "higher priorities come first");
+    assert_eq!(pick(&mut queue_index, "q", 7, &none, 0).as_deref(), Some("urgent"), "higher priorities come first");
     queue_index.mark_contended("q", CONTENDED_MS - 1);
     assert_eq!(
-        queue_index.pick("q", 1, &none, CONTENDED_MS).as_deref(),
+        pick(&mut queue_index, "q", 1, &none, CONTENDED_MS).as_deref(),
         Some("1"),
         "a second loss does not extend the contention"
     );
-    assert_eq!(queue_index.pick("other", 0, &none, 0), None);
+    assert_eq!(pick(&mut queue_index, "other", 0, &none, 0), None);
 }
 
 #[test]
@@ -163,5 +175,5 @@ fn a_claim_has_no_blocked_task_to_skip() {
     (0..1_000).for_each(|n| put(&mut index, &n.to_string(), TaskState::Pending, &["free"]));
     put(&mut index, "free", TaskState::Pending, &[]);
     assert_eq!(drain(&mut index, 0), ["free"]);
-    assert_eq!((index.queues["q"].ready.len(), index.queues["q"].later.len()), (1, 0));
+    assert_eq!((index.queues["q"].later.len(), drain(&mut index, 0).len()), (0, 1));
 }

@@ -1,0 +1,311 @@
+//! Picks the task that a worker gets next: the first one of its queues that fits.
+//!
+//! The ready tasks of a queue are grouped by their *shape*, which is what they require. So a pick looks at each shape
+//! once, and never at the tasks that do not fit.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::sync::Arc;
+
+use folkmoot_base::requirements::Requirements;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::hooks::Mutant;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::{IndexedQueue, IndexedTask, QueueIndex, QueueSortKey};
+use crate::host::Host;
+use crate::tasks::attempts::own_name;
+use crate::tasks::fit::Offer;
+use crate::tasks::offline::{Rivals, reached_hosts};
+use crate::tasks::{Task, TaskError};
+use crate::workers::{Resources, Withheld};
+
+/// The time for which a queue counts as contended after this node lost a task to another node.
+pub(super) const CONTENDED_MS: u64 = 500;
+/// In a contended queue, a node skips `rank * CLAIM_STRIDE` tasks. The stride is roughly the number of tasks that one
+/// node claims at the same time.
+const CLAIM_STRIDE: usize = 4;
+/// A node without a quorum chooses among this many of the first offline tasks.
+const OFFLINE_CHOICE: usize = 64;
+/// When pools have had to pass over a task for this long, one of them keeps room for it. That one may be stuck with
+/// long tasks, so another joins it each time that the wait has doubled.
+pub const PATIENCE_MS: u64 = 30_000;
+/// A pool checks this often whether it is the one that keeps room.
+const CHOICE_EVERY_MS: u64 = 1_000;
+/// A pool keeps no more room for a task when its workers have not asked for it for this long.
+const FORGOTTEN_MS: u64 = 2 * PATIENCE_MS;
+
+/// A task's place in its queue, and its id.
+type Place = (QueueSortKey, Arc<str>);
+
+/// What a task requires, and whether it goes on without a quorum.
+pub(super) type Shape = (Arc<Requirements>, bool);
+
+/// The tasks of one queue that can be handed out, by shape and in order. No set is empty.
+#[derive(Debug, Default)]
+pub(super) struct ReadyTasks(BTreeMap<Shape, BTreeSet<Place>>);
+
+impl ReadyTasks {
+    pub fn insert(&mut self, id: Arc<str>, task: &IndexedTask) {
+        self.0.entry(task.shape()).or_default().insert((task.sort_key, id));
+    }
+
+    pub fn remove(&mut self, id: &Arc<str>, task: &IndexedTask) {
+        let shape = task.shape();
+        if self.0.get_mut(&shape).is_some_and(|all| all.remove(&(task.sort_key, id.clone())) && all.is_empty()) {
+            self.0.remove(&shape);
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn contains(&self, id: &Arc<str>, task: &IndexedTask) -> bool {
+        self.0.get(&task.shape()).is_some_and(|all| all.contains(&(task.sort_key, id.clone())))
+    }
+}
+
+/// The first task that a pool has had to pass over, because its other tasks left too little room.
+#[derive(Clone, Debug)]
+pub(super) struct PassedOver {
+    place: Place,
+    since_ms: u64,
+    seen_ms: u64,
+    chosen_ms: u64,
+    /// True once later tasks get only what this one does not need.
+    keeps_room: bool,
+}
+
+/// What a claim asks the index for.
+pub(in crate::tasks) struct Wish<'a> {
+    pub queues: &'a [String],
+    pub worker: &'a str,
+    /// True if this node has no quorum, and hands out offline tasks by itself.
+    pub is_offline: bool,
+    /// The tasks that this claim has tried in vain.
+    pub shunned: &'a BTreeSet<String>,
+}
+
+/// A task that the index hides from other requests until [`QueueIndex::put_back`].
+#[derive(Debug)]
+pub(in crate::tasks) struct Pick {
+    pub id: String,
+    /// The pool from which the task takes resources, if it needs any.
+    pub pool: Option<String>,
+    /// False if another node without a quorum has more right to the task.
+    pub is_own_turn: bool,
+}
+
+impl QueueIndex {
+    /// True if a task of the queue is due.
+    pub(in crate::tasks) fn has_ready(&mut self, queue: &str, now_ms: u64) -> bool {
+        let Some(pending) = self.queues.get_mut(queue) else { return false };
+        pending.move_due(now_ms, &self.tasks);
+        !pending.ready.is_empty()
+    }
+
+    /// Picks a task that is due and fits the worker. Normally that is the first one. Where nodes would collide, it is a
+    /// later one of the same priority.
+    pub(in crate::tasks) fn pick<H: Host>(&mut self, host: &H, wish: &Wish<'_>) -> Option<Pick> {
+        let now_ms = host.now().mono_ms();
+        wish.queues.iter().for_each(|queue| _ = self.has_ready(queue, now_ms));
+        let has_requirements = self.shapes(wish).any(|(wanted, _)| !wanted.is_empty());
+        let offer =
+            if has_requirements { host.read_replica(|it| Offer::of(it, wish.worker)) } else { Offer::default() };
+        let free = offer.room.less(&self.used_by_tasks(&offer.pool));
+        let kept = has_requirements.then(|| self.task_to_keep_room_for(host, wish, &offer, &free)).flatten();
+
+        let fitting = self.fitting(wish, &offer, &free, kept.as_ref());
+        let (id, is_own_turn) = match wish.is_offline {
+            true => self.choose_offline(host, wish, fitting)?,
+            false => (self.choose_with_quorum(wish, fitting, || host.read_replica(rank), now_ms)?, true),
+        };
+        let id = id.to_owned();
+        let wanted = self.tasks[id.as_str()].requires.clone();
+        Some(Pick { is_own_turn, ..self.hide(host, id, &offer, &wanted.needs) })
+    }
+
+    /// Picks one particular task, or says why it does not fit the worker.
+    pub(in crate::tasks) fn pick_task<H: Host>(
+        &mut self,
+        host: &H,
+        task: &Task,
+        worker: &str,
+    ) -> Result<Pick, TaskError> {
+        let offer = host.read_replica(|replica| Offer::of(replica, worker));
+        if self.busy.contains(&task.id) {
+            return Err(TaskError::Contended(task.id.clone()));
+        }
+        offer.check(&task.requires, &self.used_by_tasks(&offer.pool))?;
+        Ok(self.hide(host, task.id.clone(), &offer, &task.requires.needs))
+    }
+
+    fn hide<H: Host>(&mut self, host: &H, id: String, offer: &Offer, needs: &Resources) -> Pick {
+        self.busy.insert(id.clone());
+        let pool = (!needs.is_empty()).then(|| offer.pool.clone());
+        if pool.is_some() && !host.planted(Mutant::PicksNotCounted) {
+            self.admissions.pick(&id, &offer.pool, needs);
+        }
+        Pick { id, pool, is_own_turn: false }
+    }
+
+    /// Offers a task again after an attempt to claim it.
+    pub(in crate::tasks) fn put_back(&mut self, id: &str) {
+        self.busy.remove(id);
+        self.admissions.put_back(id);
+    }
+
+    /// Marks the queue as contended after another node won a task. The mark expires, because the other nodes may stop
+    /// claiming tasks.
+    pub fn mark_contended(&mut self, queue: &str, now_ms: u64) {
+        if let Some(pending) = self.queues.get_mut(queue).filter(|pending| pending.contended_until_ms <= now_ms) {
+            pending.contended_until_ms = now_ms + CONTENDED_MS;
+        }
+    }
+
+    /// Names another node if only that one can give the worker some ready tasks of these queues.
+    pub fn refers_elsewhere<H: Host>(&self, host: &H, queues: &[String], worker: &str) -> Option<Withheld> {
+        let wish = Wish { queues, worker, is_offline: false, shunned: &BTreeSet::new() };
+        let mut with_needs = self.shapes(&wish).map(|(wanted, _)| wanted).filter(|it| !it.needs.is_empty()).peekable();
+        with_needs.peek()?;
+        let offer = host.read_replica(|replica| Offer::of(replica, worker));
+        with_needs.find_map(|wanted| offer.refers_elsewhere(wanted))
+    }
+
+    fn queues_of<'a>(&'a self, wish: &Wish<'a>) -> impl Iterator<Item = &'a IndexedQueue> + use<'a> {
+        wish.queues.iter().filter_map(|queue| self.queues.get(queue))
+    }
+
+    /// Each shape that the claim could get, with its ready tasks.
+    fn shapes<'a>(
+        &'a self,
+        wish: &Wish<'a>,
+    ) -> impl Iterator<Item = (&'a Requirements, &'a BTreeSet<Place>)> + use<'a> {
+        let only_offline = wish.is_offline;
+        let shapes = self.queues_of(wish).flat_map(|queue| &queue.ready.0);
+        shapes
+            .filter(move |((_, is_offline), _)| *is_offline || !only_offline)
+            .map(|((wanted, _), all)| (&**wanted, all))
+    }
+
+    /// The ids of the tasks that fit into `free`, in order, and only those of the highest priority. The tasks after
+    /// `kept` must leave room for that one.
+    pub(super) fn fitting<'a>(
+        &'a self,
+        wish: &Wish<'a>,
+        offer: &Offer,
+        free: &Resources,
+        kept: Option<&'a Place>,
+    ) -> impl Iterator<Item = &'a Arc<str>> + use<'a> {
+        let spare = kept.map_or_else(|| free.clone(), |(_, id)| free.less(&self.tasks[id].requires.needs));
+        let shapes = self.shapes(wish).filter(|(wanted, _)| free.covers(&wanted.needs) && offer.has_room_for(wanted));
+        let shunned = wish.shunned;
+        let lists = shapes.map(|(wanted, all)| {
+            let last = kept.filter(|_| !spare.covers(&wanted.needs));
+            let allowed = all.iter().take_while(move |place| last.is_none_or(|last| *place <= last));
+            allowed.filter(move |(_, id)| !self.busy.contains(&**id) && !shunned.contains(&**id))
+        });
+        let mut merged = merged(lists.collect()).peekable();
+        let urgency = merged.peek().map(|((urgency, _), _)| *urgency);
+        merged.take_while(move |((of, _), _)| Some(*of) == urgency).map(|(_, id)| id)
+    }
+
+    /// In a contended queue, the `rank` of this node decides which task it tries first.
+    pub(super) fn choose_with_quorum<'a>(
+        &'a self,
+        wish: &Wish<'a>,
+        fitting: impl Iterator<Item = &'a Arc<str>>,
+        rank: impl FnOnce() -> usize,
+        now_ms: u64,
+    ) -> Option<&'a str> {
+        let is_contended = self.queues_of(wish).any(|queue| queue.contended_until_ms > now_ms);
+        let skipped = if is_contended { rank() * CLAIM_STRIDE } else { 0 };
+        fitting.take(skipped + 1).last().map(|id| &**id)
+    }
+
+    fn choose_offline<'a, H: Host>(
+        &'a self,
+        host: &H,
+        wish: &Wish<'a>,
+        fitting: impl Iterator<Item = &'a Arc<str>>,
+    ) -> Option<(&'a str, bool)> {
+        let now_ms = host.now().mono_ms();
+        let age_ms = |since_ms: i64| now_ms.saturating_sub_signed(since_ms);
+        let idle_ms =
+            |name: &str| self.queues_of(wish).filter_map(|it| it.serving_hosts.get(name)).max().copied().map(age_ms);
+        let (here, reached) = host.read_replica(|replica| (own_name(replica), reached_hosts(replica)));
+        let first = fitting.take(OFFLINE_CHOICE).map(|id| (&**id, age_ms(self.tasks[id].since_ms)));
+        Rivals::new(&here?, &reached, idle_ms).choose(first)
+    }
+
+    /// Notes the first task that the pool has to pass over. Returns it if the pool keeps room for it.
+    fn task_to_keep_room_for<H: Host>(
+        &mut self,
+        host: &H,
+        wish: &Wish<'_>,
+        offer: &Offer,
+        free: &Resources,
+    ) -> Option<Place> {
+        let now_ms = host.now().mono_ms();
+        let too_large =
+            self.shapes(wish).filter(|(wanted, _)| !free.covers(&wanted.needs) && offer.has_room_for(wanted));
+        let first = too_large.filter_map(|(_, all)| all.first()).min().cloned();
+        let is_still_waiting = |known: &PassedOver| {
+            let task = self.tasks.get(&known.place.1).filter(|task| offer.has_room_for(&task.requires));
+            let is_ready = |task: &IndexedTask| {
+                self.queues.get(&task.queue).is_some_and(|it| it.ready.contains(&known.place.1, task))
+            };
+            task.is_some_and(is_ready) && now_ms <= known.seen_ms + FORGOTTEN_MS
+        };
+        let known = self.passed_over.get(&offer.pool).cloned().filter(is_still_waiting);
+        let new = |place| PassedOver { place, since_ms: now_ms, seen_ms: now_ms, chosen_ms: 0, keeps_room: false };
+        let Some(mut passed) = known.or_else(|| first.clone().map(new)) else {
+            self.passed_over.remove(&offer.pool);
+            return None;
+        };
+        // The time goes on for an earlier task, or a stream of them would keep all of them waiting.
+        if let Some(first) = first.filter(|first| *first <= passed.place) {
+            (passed.place, passed.seen_ms) = (first, now_ms);
+        }
+        if !passed.keeps_room && now_ms >= passed.chosen_ms + CHOICE_EVERY_MS {
+            passed.chosen_ms = now_ms;
+            passed.keeps_room = self.is_chosen(host, &offer.pool, &passed.place.1, now_ms - passed.since_ms);
+        }
+        let kept = passed.keeps_room.then(|| passed.place.clone());
+        self.passed_over.insert(offer.pool.clone(), passed);
+        kept
+    }
+
+    /// True if this pool is one of those that keep room for a task. Each node finds the same ones: a hash orders the
+    /// pools that could take the task, and that are busy with its queue.
+    fn is_chosen<H: Host>(&self, host: &H, pool: &str, id: &str, waited_ms: u64) -> bool {
+        let Some(others) = (waited_ms / PATIENCE_MS).checked_ilog2().filter(|_| !host.planted(Mutant::RoomNotKept))
+        else {
+            return false;
+        };
+        let task = &self.tasks[id];
+        let place = |pool: &str| xxh3_64_with_seed(pool.as_bytes(), xxh3_64(id.as_bytes()));
+        let could_take =
+            |other: &&str| host.read_replica(|replica| Offer::of(replica, other)).could_take(&task.requires);
+        let mut before =
+            self.admissions.pools(Some(&task.queue)).filter(|other| place(other) < place(pool)).filter(could_take);
+        before.nth(others as usize).is_none()
+    }
+}
+
+/// The position of this node among the members that it sees.
+fn rank(replica: &Replica) -> usize {
+    replica.peers().established_ids().filter(|other| *other < replica.id().node).count()
+}
+
+/// Merges sorted lists. It reads no more of them than its caller takes.
+fn merged<'a>(mut lists: Vec<impl Iterator<Item = &'a Place>>) -> impl Iterator<Item = &'a Place> {
+    let mut heads =
+        BinaryHeap::from_iter(lists.iter_mut().enumerate().filter_map(|(n, list)| Some(Reverse((list.next()?, n)))));
+    std::iter::from_fn(move || {
+        let Reverse((place, n)) = heads.pop()?;
+        heads.extend(lists[n].next().map(|next| Reverse((next, n))));
+        Some(place)
+    })
+}
