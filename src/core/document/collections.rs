@@ -144,6 +144,11 @@ pub fn is_health_result(document: &str, key: &[u8]) -> bool {
     fields.is_some_and(|fields| CellKey::decode(key).is_some_and(|key| fields.contains(&key.field)))
 }
 
+/// True for the field in which the nodes record the attempts of a task.
+pub fn is_attempts_of_task(document: &str, field: &str) -> bool {
+    field == folkmoot_base::attempts::ATTEMPTS && collection_of(document) == "tasks"
+}
+
 /// Returns `None` for a collection of the user.
 pub fn find(collection: &str) -> Option<&'static BuiltinCollection> {
     ALL.iter().find(|row| row.name == collection)

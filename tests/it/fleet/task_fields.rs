@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::drain::cli;
 use super::prerequisites::{backup, limited_bearer};
-use super::retention::finish;
+use super::retention::{claim, create, finish};
 use crate::harness::{Cluster, Http};
 
 const JSON_PATCH: (&str, &str) = ("content-type", "application/json-patch+json");
@@ -210,4 +210,31 @@ async fn a_limited_token_does_not_learn_what_an_attempt_got_from_a_foreign_prere
     let token = http.ask("POST", "/v1/tasks/a-2/claim", &limited, request).await.ok()["token"].take();
     http.ask("POST", "/v1/tasks/a-2/fail", &limited, json!({ "token": token, "error": "no disk" })).await.ok();
     assert_eq!(outcomes(&get("/v1/tasks/a-2").await), json!(["failed"]));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_report_that_both_sides_of_a_partition_have_saved_is_no_conflict() {
+    let cluster = Cluster::voting(3).await;
+    create(&cluster[0].http, "q", "t").await;
+    let report = json!({ "token": claim(&cluster[0].http, "t").await.ok()["token"], "result": 7 });
+    cluster.agree().await;
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    cluster[2].without_quorum().await;
+    for side in [0, 2] {
+        let http = &cluster[side].http;
+        http.ask("PATCH", "/v1/docs/tasks/t", &[], json!({ "progress": side })).await.ok();
+        let allow = [("folkmoot-provisional", "allow")];
+        http.ask("POST", "/v1/tasks/t/complete", &allow, report.clone()).await.ok();
+    }
+    cluster.heal().await;
+
+    for node in cluster.running() {
+        node.http.shows("/v1/ledger", |ledger| ledger.to_string().contains("progress")).await;
+    }
+    cluster.agree().await;
+    for node in cluster.running() {
+        assert!(!node.http.get("/v1/ledger").await.ok().to_string().contains("attempts"));
+        assert_eq!(node.http.get("/v1/conflicts").await.ok()["items"], json!([]));
+    }
 }

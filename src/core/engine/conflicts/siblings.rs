@@ -20,7 +20,7 @@ use crate::crdt::collaborative::{AutomergeCells, generations, overruling_rule};
 use crate::crdt::field::{TypedCell, live_kinds};
 use crate::crdt::{FieldKind, LiveEntry, Value, map};
 use crate::document::address::collection_of;
-use crate::document::collections::{LOCK_FENCES, MAILBOXES, REPEATS};
+use crate::document::collections::{LOCK_FENCES, MAILBOXES, REPEATS, is_attempts_of_task};
 use crate::document::excerpt::RegisterPaths;
 use crate::document::kinds::{has_parts, may_have_lost_edits};
 use crate::document::view::format_dot;
@@ -97,6 +97,10 @@ impl Conflicts {
             // Readers of these collections use all concurrent values. So no value is overruled. Listing them would
             // flood the ledger.
             if [MAILBOXES, REPEATS, DISPUTES, LOCK_FENCES].contains(&collection_of(name)) {
+                continue;
+            }
+            // Such values are what two nodes have noted about one outcome, and nobody may restore either.
+            if CellKey::decode(&sibling.key).is_some_and(|key| is_attempts_of_task(name, key.field)) {
                 continue;
             }
             let will_be_checked = (due.contains(name) || self.waiting.contains(name)) && state.is_visible(name);

@@ -9,7 +9,7 @@ use folkmoot_core::clock::{Dot, HybridTime};
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::collections::CollectionProperty;
+use folkmoot_core::document::collections::{CollectionProperty, is_attempts_of_task};
 use folkmoot_core::document::view::format_dot;
 use folkmoot_core::document::{Address, Document, Edit, Schema, path};
 use folkmoot_core::history::archive::{ArchiveError, ArchiveView, PastState, Selection};
@@ -188,7 +188,7 @@ impl Partitions {
             };
             let Some(address) = Address::parse(&name).ok().filter(is_wanted) else { continue };
             let schema = self.node.inner.replica.read().schemas().of(address.collection()).0.clone();
-            let conflicts = split.conflicts(&document, &schema, |version| {
+            let mut conflicts = split.conflicts(&document, &schema, |version| {
                 let mut earlier = match version {
                     EarlierVersion::At(time) => {
                         let read = at(time)?.documents(&Selection::document(&name)).next().transpose()?;
@@ -200,6 +200,8 @@ impl Partitions {
                 bytes += earlier.bytes();
                 Ok::<_, PartitionError>(earlier)
             })?;
+            // The voters settle the attempts of a task, and no write may choose between them.
+            conflicts.retain(|it| it.register.as_ref().is_none_or(|site| !is_attempts_of_task(&name, &site.field)));
             bytes += if conflicts.is_empty() { 0 } else { document.bytes() };
             let is_omitted = |name: &str| past.omits(address.collection(), name);
             for conflict in conflicts {
