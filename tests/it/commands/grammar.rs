@@ -242,6 +242,6 @@ async fn the_help_and_the_manual_list_the_same_exit_codes() {
     let manual = include_str!("../../../docs/cluster/configuration.md");
     let table = manual.split_once("| exit code |").unwrap().1.split("\n\n").next().unwrap();
     let in_manual = Vec::from_iter(table.lines().filter_map(|row| row.split('|').nth(1))).join(" ");
-    assert_eq!(codes(in_help), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 141]);
+    assert_eq!(codes(in_help), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 141]);
     assert_eq!(codes(&in_manual), codes(in_help));
 }
