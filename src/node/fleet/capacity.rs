@@ -71,8 +71,8 @@ impl Capacities {
         Ok(report_of(capacity?))
     }
 
-    /// Asks a quorum to set the limits of a worker. The limits must not be lower than the amounts that are already
-    /// allotted.
+    /// Asks a quorum to set the limits of a worker. They must cover the reservations, and the rights of the nodes that
+    /// cannot be reached. The other nodes give back what they do not use.
     pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<contract::Capacity, Error> {
         self.decide_limits(worker, limits).await?;
         Ok(report_of(self.read(worker)?))

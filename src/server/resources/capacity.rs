@@ -29,8 +29,8 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("PUT /v1/capacity/{name}", "setCapacity", set)
         .needs(Role::Write, Subject::Item(capacity::COLLECTION))
         .description(
-            "Sets the limits of a worker, by resource. A quorum decides. The limits cannot be lower than the rights \
-             that replicas already have.",
+            "Sets the limits of a worker, by resource. A quorum decides. The limits must cover the reservations, and \
+             the rights of unreachable nodes. The other nodes give back what they do not use.",
         )
         .problems_of(PROBLEMS);
     api.on("PUT /v1/capacity/{name}/placements/{*id}", "place", place)

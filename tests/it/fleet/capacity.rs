@@ -314,3 +314,59 @@ async fn a_node_gets_the_rights_that_the_others_do_not_use() {
     .await;
     place(&cluster[2].http, "jobs/more", 1).await.refused(409, "no-room");
 }
+
+/// Leaves the nodes with unused rights to all the memory.
+async fn spread_idle_rights(cluster: &Cluster, nodes: [usize; 2]) {
+    for node in nodes {
+        let http = &cluster[node].http;
+        place(http, "jobs/half", MEMORY / 2).await.ok();
+        http.ask("DELETE", "/v1/capacity/ash/placements/jobs/half", &[], Value::Null).await.ok();
+        cluster.agree().await;
+    }
+}
+
+#[tokio::test]
+async fn a_lower_limit_takes_back_the_unused_rights_but_no_reservation() {
+    let cluster = cluster(3).await;
+    spread_idle_rights(&cluster, [0, 1]).await;
+    place(&cluster[1].http, "jobs/kept", 100).await.ok();
+    cluster.agree().await;
+    let set = async |memory_mb: u64| {
+        cluster[0].http.ask("PUT", "/v1/capacity/ash", &[], json!({ "memory_mb": memory_mb })).await
+    };
+    let refusal = set(99).await.refused(409, "no-room");
+    assert!(refusal.contains("reservations use 100") && refusal.contains("jobs/kept"), "{refusal}");
+    let lowered = set(100).await.ok();
+    assert_eq!([&lowered["limits"], &lowered["used"]], [&json!({ "memory_mb": 100 }); 2]);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_worker_lowers_its_capacity_when_it_registers_or_is_updated() {
+    for command in ["register", "update"] {
+        let cluster = cluster(3).await;
+        cluster[0].http.keep_workers_alive().await;
+        cluster[0].cli(&["worker", "register", "ash"]).await.ok();
+        cluster.agree().await;
+        spread_idle_rights(&cluster, [1, 2]).await;
+        cluster[0].cli(&["worker", command, "ash", "--memory-mb", "7"]).await.ok();
+        assert_eq!(read(&cluster[0].http).await["limits"], json!({ "memory_mb": 7 }));
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_limit_that_needs_the_right_of_a_lost_node_names_that_node() {
+    let mut cluster = cluster(3).await;
+    spread_idle_rights(&cluster, [1, 2]).await;
+    let lost = replica_of(&read(&cluster[0].http).await, cluster[2].id());
+    cluster[2].kill();
+    cluster[0].http.shows("/v1/cluster", |view| view["partitioned"] == true).await;
+    let set = async |limit: &str| cluster[0].cli(&["worker", "capacity", "set", "ash", limit]).await;
+    set("memory_mb=500").await.ok();
+    let refused = set("memory_mb=499").await;
+    let refusal = refused.failed(5);
+    assert!(refusal.contains(&format!("node-2 (replica {lost})")) && !refusal.contains("node-1"), "{refusal}");
+    cluster[0].cli(&["worker", "capacity", "give-back", "ash", "--replica", &lost]).await.ok();
+    set("memory_mb=499").await.ok();
+}
