@@ -15,17 +15,16 @@ use folkmoot_core::engine::conflicts::escalation::ESCALATED;
 use folkmoot_core::engine::timing::DurationHistogram;
 use folkmoot_core::history::audit;
 use folkmoot_fleet::repeats;
-use folkmoot_fleet::tasks::TaskState;
 
 #[cfg(doc)]
 use crate::Node;
 use crate::cluster::membership::member_state_name;
 use crate::data::conflicts::RecoveryKind;
 use crate::fleet::capacity::Capacities;
-use crate::fleet::tasks::Tasks;
 use crate::fleet::workers::Workers;
 use crate::monitoring::Monitor;
 use crate::monitoring::alerts::Alerts;
+use crate::monitoring::queue_metrics::queue_metrics;
 use crate::net;
 use crate::runtime::metrics::{Metric, MetricKind, counter, gauge, labelled};
 
@@ -72,7 +71,7 @@ impl Monitor {
         let memory = &self.node.inner.memory;
         metrics.push(gauge("folkmoot_memory_budget_bytes", "The memory budget", memory.bytes as f64));
         metrics.extend(self.node.inner.bottleneck.metrics(&self.node.inner));
-        metrics.extend(queue_metrics(self));
+        metrics.extend(queue_metrics(&self.node));
         metrics.extend(Workers::of(&self.node).counts().unwrap_or_default().into_iter().map(|(state, count)| {
             let help = "Workers by their state, as this node knows them";
             labelled(gauge("folkmoot_workers", help, count as f64), [("state", state)])
@@ -92,15 +91,6 @@ impl Monitor {
         }
         metrics
     }
-}
-
-fn queue_metrics(monitor: &Monitor) -> impl Iterator<Item = Metric> {
-    let queues = Tasks::of(&monitor.node).queues().unwrap_or_default();
-    TaskState::ALL.into_iter().map(move |state| {
-        let count: u64 = queues.iter().filter_map(|(_, depth)| depth.get(&state)).sum();
-        let help = "Tasks in all queues, by state";
-        labelled(gauge("folkmoot_queue_depth", help, count as f64), [("state", state.name())])
-    })
 }
 
 /// Leaves out stale values, so that the last value of a dead worker keeps no alert firing.

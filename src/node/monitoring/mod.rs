@@ -3,6 +3,7 @@
 pub mod alerts;
 pub(crate) mod cluster;
 mod measurements;
+mod queue_metrics;
 pub mod scrape;
 mod status;
 pub(crate) mod trends;

@@ -85,12 +85,23 @@ async fn metrics(req: ApiRequest) -> HandlerResult {
 /// A limited token gets the metrics if it covers these collections, whose names are in the labels of many series.
 const MONITORED: [&str; 2] = ["services", "workers"];
 
-/// Leaves out the series that name a policy, unless the caller may list the policies.
+/// The labels that tell about the documents of another collection. Each is the first label of its series.
+const RESTRICTED: [(&str, &str); 2] = [("policy=", "policies"), ("queue=", "tasks")];
+
+/// Leaves out the series that name a policy or a queue, unless the caller may list those.
 fn visible(text: String, caller: &Caller) -> String {
-    if caller.has_collection("policies") {
+    let hidden = Vec::from_iter(RESTRICTED.iter().filter(|(_, collection)| !caller.has_collection(collection)));
+    if hidden.is_empty() {
         return text;
     }
-    text.split_inclusive('\n').filter(|line| !line.contains("policy=\"")).collect()
+    let is_hidden = |line: &str| {
+        let Some((_, labels)) = line.split_once('{') else { return false };
+        // The bound of a bucket comes before the labels of its histogram.
+        let after_bound = labels.strip_prefix("le=").and_then(|rest| rest.split_once(','));
+        let labels = after_bound.map_or(labels, |(_, rest)| rest);
+        hidden.iter().any(|(label, _)| labels.starts_with(label))
+    };
+    text.split_inclusive('\n').filter(|line| !is_hidden(line)).collect()
 }
 
 #[cfg(test)]
