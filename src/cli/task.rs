@@ -74,7 +74,7 @@ Examples:
   folkmoot task create --queue mail --payload '{\"to\":\"ada\"}'  # prints the id of the new task
   folkmoot task create t1 --queue mail                # with an id that you choose
   folkmoot task create t2 --after t1                  # blocked until t1 is done
-  folkmoot task create t3 --offline                   # goes on in a partition, where it may run twice
+  folkmoot task create t3 --offline                   # goes on in a partition
   folkmoot task claim t1 --worker ash --lease 30s     # prints the token; exit code 6: it is taken
   folkmoot task claim --queue mail --worker ash       # prints the id, the token and the payload
   folkmoot task progress t1 --token 5                 # the task is running
@@ -89,8 +89,8 @@ Examples:
   folkmoot task retry --queue mail                    # retries all its failed tasks
   folkmoot task discard --queue mail                  # deletes them instead
 
-Without a quorum, the node saves the reports of `complete`, `fail` and `give-back`, which count after
-the heal. Workers can claim and renew only offline tasks then. For other tasks, the exit code is 7.
+Without a quorum, the node saves the reports of `complete`, `fail` and `give-back`, which count
+after the heal. Only offline tasks can then be claimed and renewed. For others, the exit code is 7.
 `folkmoot queue work` claims tasks, runs a command for each, and reports the results.")]
 #[command(mut_subcommands = describe_id("ID", "The task's id"))]
 pub enum TaskCommand {

@@ -258,6 +258,10 @@ impl Worker<'_> {
             return Ok(());
         }
         self.idle_since.set(boot_time());
+        let queues = self.nodes.each(DECISION_TIME, |client| async move { client.queues().list().await }).await;
+        if !queues.is_ok_and(|queues| queues.stale) {
+            return Ok(());
+        }
         let queue = &self.args.queue;
         let page = async |after: Option<String>| {
             let after = &after;
@@ -268,7 +272,7 @@ impl Worker<'_> {
         };
         let (mut need_quorum, mut can_come) = (0_u64, 0_u64);
         let count = |task: Task| {
-            if !task.offline && !task.stale.is_empty() {
+            if !task.offline {
                 need_quorum += 1;
             } else if !task.blocked_by.iter().any(|blocker| blocker.stuck) {
                 can_come += 1;

@@ -143,6 +143,21 @@ async fn a_worker_that_is_cut_off_keeps_its_job_and_empties_its_offline_queue() 
 }
 
 #[tokio::test]
+#[ignore = "slow: the worker waits for a minute"]
+async fn a_worker_does_the_offline_tasks_and_then_gives_up_on_those_that_need_a_quorum() {
+    let cluster = Cluster::voting(3).await;
+    let west = &cluster[WEST];
+    cut(&cluster).await;
+    cli(west, "queue set q --offline on").await.ok();
+    cli(west, "task create ordinary --queue q --no-offline").await.ok();
+    cli(west, "task create offline --queue q").await.ok();
+    let words = ["queue", "work", "q", "--until-empty", "--", "true"];
+    let ended = run_with_input(&words, &[("FOLKMOOT_API", &west.http.base)], "", 30 * LIMIT).await;
+    assert!(ended.code == Some(7) && ended.stderr.contains("1 task left"), "{ended:?}");
+    assert!(ended.stdout.starts_with("offline\tq\tdone") && ended.stdout.lines().count() == 1, "{ended:?}");
+}
+
+#[tokio::test]
 #[ignore = "slow: offline claims begin after 10 s"]
 async fn a_shell_worker_goes_on_with_the_token_0_before_and_after_the_heal() {
     let cluster = Cluster::voting(3).await;
