@@ -104,6 +104,7 @@ async fn one_command_merges_the_unsent_writes_as_after_a_partition() {
     let (voter, host) = (&cluster[0], &cluster[1]);
     let alert = the_alert(host).await;
     assert!(cli(host, "members leave --yes").await.failed(5).contains("members resend"));
+    assert!(cli(host, "delivery").await.failed(12).contains("members resend"));
     let before = documents(&host.http).await;
     let plan = cli(host, "members resend --dry-run").await.ok().to_owned();
     assert!(plan.contains("notes/new\tcreated") && plan.contains("n: 1005 -> 1105"), "{plan}");
@@ -113,6 +114,7 @@ async fn one_command_merges_the_unsent_writes_as_after_a_partition() {
 
     let advice = alert["advice"].as_str().unwrap().split('`').nth(1).unwrap().strip_prefix("folkmoot ").unwrap();
     assert!(cli(host, advice).await.ok().contains("sent the writes of 8 documents"));
+    cli(host, "delivery --wait=10m").await.ok();
     let merged = json!({
         "notes/back": {}, "notes/new": { "a": 1 }, "notes/both": { "a": 2, "b": 2 }, "notes/newer": { "a": 2, "b": 0 },
         "stats/all": { "n": 1105, "fresh": 4, "by": { "eu": 22 } },
