@@ -702,7 +702,7 @@ pub mod contract {
     pub mod partitions {
         pub use folkmoot_base::partitions::{
             ConflictRef, ConflictWrite, Counted, Finding, FindingKind, Findings, Lost, LostLease, Moved,
-            ObservationSummary, OneWay, OverruledField, Partition, PartitionConflict, Side,
+            ObservationSummary, OneWay, OverruledField, Partition, PartitionConflict, RerunCause, Side,
         };
     }
 

@@ -65,7 +65,7 @@ pub struct Partition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FindingKind {
-    /// A task was started again by somebody who could not know how its other attempt would end.
+    /// A task was started again although its other attempt had neither failed nor been given back.
     RanTwice,
     /// A VM or a lock lost its lease. A task counts only if it has neither reported nor run again.
     LostLease,
@@ -110,12 +110,25 @@ pub struct Findings {
 pub struct Finding {
     /// `tasks/ID`, `vms/ID`, or the name of a lock. It may have been deleted since.
     pub name: String,
+    /// Why the task ran twice. Only findings of that kind have a cause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<RerunCause>,
     /// The attempts of a task that the finding is about. Only a success that was lost to a deletion has its `result`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attempts: Vec<Attempt>,
     /// The leases of a VM or a lock that ran out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leases: Vec<LostLease>,
+}
+
+/// Why a task ran twice. The lists begin with the first cause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum RerunCause {
+    /// Nodes that could not agree each had a worker on it, so it may have run twice at the same time.
+    BothSides,
+    /// Its worker was lost while the partition lasted, and the same side started it again.
+    WorkerLost,
 }
 
 /// A lease that ran out.

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use folkmoot_client::Client;
 use folkmoot_contract::base::attempts::Attempt;
-use folkmoot_contract::base::partitions::{ConflictWrite, Finding, FindingKind};
+use folkmoot_contract::base::partitions::{ConflictWrite, Finding, FindingKind, RerunCause};
 use folkmoot_contract::{ClashOutcome, PartitionResolution, PartitionSummary, ResolvedClash};
 use folkmoot_fleet::partitions::{Partition, PartitionConflict};
 use folkmoot_terminal::exit::Error;
@@ -222,7 +222,12 @@ fn finding_lines(partition: &Partition) -> Vec<String> {
 
 fn details(finding: &Finding) -> String {
     let leases = finding.leases.iter().map(|lease| format!("{} had the token {}", lease.holder, lease.token));
-    Vec::from_iter(finding.attempts.iter().map(attempt_text).chain(leases)).join("; ")
+    let cause = match finding.cause {
+        Some(RerunCause::BothSides) => "on both sides: ",
+        Some(RerunCause::WorkerLost) => "worker lost: ",
+        None => "",
+    };
+    format!("{cause}{}", Vec::from_iter(finding.attempts.iter().map(attempt_text).chain(leases)).join("; "))
 }
 
 fn attempt_text(attempt: &Attempt) -> String {

@@ -19,7 +19,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   const places = async () => (await page.locator('tbody td:first-child a').allInnerTexts()).toSorted();
 
   /** Cuts off node-3, and patches each document on node-1 and then on node-3. `null` deletes the document. */
-  async function partition(writes) {
+  async function partition(writes, meanwhile) {
     const observed = async () => (await ask(first, 'GET', 'docs/partitions')).items.length;
     const before = await observed();
     await Promise.all([first, second].map((node) => ask(node, 'POST', 'chaos/block', { peers: [third.node] })));
@@ -30,6 +30,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
     for (const [name, [, patch]] of Object.entries(writes)) {
       await ask(third, patch ? 'PATCH' : 'DELETE', `docs/${name}`, patch ?? undefined);
     }
+    await meanwhile?.();
     await Promise.all([first, second].map((node) => ask(node, 'DELETE', 'chaos/block')));
     await until('all nodes have reported', async () => (await observed()) >= before + nodes.length);
   }
@@ -104,4 +105,24 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await expectFirst();
   assert.deepEqual(await places(), ['dbs/old · size', 'dbs/voted · owner']);
   await checkPage('first-report');
+
+  // A task runs on both sides.
+  await ask(third, 'POST', 'tasks/train', { backoff_ms: 0 });
+  await ask(third, 'POST', 'tasks/train/claim', { worker: 'west', lease_ms: 3_000 });
+  await partition({}, async () => {
+    let token;
+    const claim = { worker: 'east', lease_ms: 600_000 };
+    await until('the second claim', async () => ({ token } = await ask(first, 'POST', 'tasks/train/claim', claim)));
+    await ask(first, 'POST', 'tasks/train/complete', { token });
+  });
+  await open('members');
+  await page.getByRole('link', { name: 'Open the report' }).nth(2).waitFor();
+  await page.getByRole('link', { name: 'Open the report' }).first().click();
+  const attempts = /lost west at node-3.*lease lost.*done east at node-1/s;
+  await page.getByRole('group', { name: 'Ran twice' }).locator('tbody tr', { hasText: attempts }).waitFor();
+  await checkPage('third-report');
+  await open('tasks');
+  await row('train').getByText('2 of 5').click();
+  await row('train').getByText('west at node-3').waitFor();
+  await checkAccess(page);
 });

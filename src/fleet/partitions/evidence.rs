@@ -73,7 +73,9 @@ fn records_of_task(name: &str, task: &Task, is_created_twice: bool) -> Vec<Recor
         }
         let others = task.attempts.iter().filter(has_run).filter(|other| other.id != attempt.id && is_own(other));
         let is_last = others.clone().all(|other| (other.round, other.number) < (attempt.round, attempt.number));
-        let rivals = Vec::from_iter(others.filter(|other| is_duplicated_by(attempt, other)).map(without_result));
+        let is_rival = |other: &&Attempt| is_duplicated_by(attempt, other) || is_restarted_by(attempt, other);
+        let rivals = Vec::from_iter(others.filter(is_rival).map(without_result));
+        let is_restart = !rivals.is_empty() && !rivals.iter().any(|rival| is_duplicated_by(attempt, rival));
         let kinds = [
             (FindingKind::RanTwice, !rivals.is_empty()),
             (FindingKind::LostLease, attempt.outcome == Outcome::Lost && !attempt.offline && is_last),
@@ -81,12 +83,12 @@ fn records_of_task(name: &str, task: &Task, is_created_twice: bool) -> Vec<Recor
             (FindingKind::InputLost, attempt.input_lost),
         ];
         let kinds = kinds.into_iter().filter_map(|(kind, holds)| holds.then_some(kind)).collect();
-        records.push(Record { kinds, rivals, ..record_of(name, without_result(attempt)) });
+        records.push(Record { kinds, rivals, ..record_of(name, without_result(attempt), is_restart) });
     }
     records
 }
 
-/// True if `other` would not have run if the node of `attempt` had had a quorum.
+/// True if `other` began without knowing how `attempt` would end.
 fn is_duplicated_by(attempt: &Attempt, other: &Attempt) -> bool {
     if other.round != attempt.round || attempt.outcome == Outcome::GivenBack {
         return false;
@@ -107,18 +109,24 @@ fn is_duplicated_by(attempt: &Attempt, other: &Attempt) -> bool {
     }
 }
 
+/// True if `other` began because the worker of `attempt` was lost.
+fn is_restarted_by(attempt: &Attempt, other: &Attempt) -> bool {
+    let is_lost = attempt.lease_lost && matches!(attempt.outcome, Outcome::Lost | Outcome::Done);
+    is_lost && other.round == attempt.round && other.number > attempt.number
+}
+
 fn without_result(attempt: &Attempt) -> Attempt {
     Attempt { result: None, ..attempt.clone() }
 }
 
 fn lost_to_deletion(name: &str, attempt: &Attempt) -> Record {
-    Record { kinds: [FindingKind::LostToDeletion].into(), ..record_of(name, attempt.clone()) }
+    Record { kinds: [FindingKind::LostToDeletion].into(), ..record_of(name, attempt.clone(), false) }
 }
 
-fn record_of(name: &str, attempt: Attempt) -> Record {
+fn record_of(name: &str, attempt: Attempt, is_restart: bool) -> Record {
     let started_ms = attempt.started_ms.unwrap_or_default();
     let ended_ms = attempt.ended_ms.unwrap_or(started_ms);
-    let (from_ms, until_ms) = if attempt.offline {
+    let (from_ms, until_ms) = if attempt.offline && !is_restart {
         // Its node had been without a quorum for a while. The middle of that time is far from both edges.
         let middle_ms = started_ms.saturating_sub(OFFLINE_AFTER.as_millis() as u64 / 2);
         (middle_ms, middle_ms)
@@ -129,7 +137,7 @@ fn record_of(name: &str, attempt: Attempt) -> Record {
     } else {
         (started_ms, ended_ms)
     };
-    Record { name: name.to_owned(), from_ms, until_ms, attempt: Some(attempt), ..Record::default() }
+    Record { name: name.to_owned(), from_ms, until_ms, is_restart, attempt: Some(attempt), ..Record::default() }
 }
 
 /// The provisional successes that have outlived the deletion of their task.
@@ -152,7 +160,7 @@ fn write_for_attempt(replica: &Replica, record: Record, now: Now) -> Option<(Add
         }
         let mut members = replica.members().present_entries();
         let node = members.find(|(_, member)| attempt.host.as_ref() == Some(&member.name)).map(|(node, _)| *node);
-        let is_wanted = attempt.offline || attempt.provisional || may_be_partitioned(replica, node, now);
+        let is_wanted = attempt.offline || attempt.provisional || may_be_partitioned(replica, None, now);
         return is_wanted.then(|| (address, put(&at_node(replica, node, record))));
     };
     if record.kinds.is_empty() {
@@ -168,6 +176,7 @@ fn updated(stored: Record, mut record: Record) -> Record {
     if record.kinds.contains(&FindingKind::LostToDeletion) {
         record.kinds.extend(stored.kinds.into_iter().filter(|kind| *kind != FindingKind::LostLease));
         record.rivals = stored.rivals;
+        record.is_restart = stored.is_restart;
         if let Some((attempt, earlier)) = record.attempt.as_mut().zip(stored.attempt) {
             attempt.result = attempt.result.take().or(earlier.result);
             attempt.lease_lost |= earlier.lease_lost;
@@ -297,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_ran_twice_if_an_attempt_began_without_knowing_how_another_would_end() {
+    fn a_task_ran_twice_if_it_ran_on_both_sides_or_its_worker_was_lost() {
         let check = |first, second, expected: &[FindingKind]| assert_eq!(kinds(&[first, second], false), expected);
         check(("a.lost", 1, "lease_lost"), ("won.done", 2, ""), &[RanTwice]);
         check(("a.done", 1, "lease_lost"), ("won.done", 2, ""), &[RanTwice, Overruled]);
@@ -305,6 +314,8 @@ mod tests {
         check(("a.done", 1, "offline"), ("won.done", 1, ""), &[RanTwice, Overruled]);
         check(("a.done", 1, ""), ("won.done", 1, "offline"), &[RanTwice, Overruled]);
         check(("a.lost", 1, "offline lease_lost"), ("won.done", 1, "offline"), &[RanTwice]);
+        check(("a.lost", 1, "lease_lost"), ("won.done", 2, "offline"), &[RanTwice]);
+        check(("a.lost", 1, "offline lease_lost"), ("won.done", 2, ""), &[RanTwice]);
     }
 
     #[test]
@@ -316,8 +327,6 @@ mod tests {
         check(("a.given_back", 1, "lease_lost"), ("won.done", 2, ""));
         check(("a.given_back", 1, "offline"), ("won.done", 1, ""));
         check(("a.given_back", 1, ""), ("won.done", 1, "offline"));
-        check(("a.lost", 1, "lease_lost"), ("won.done", 2, "offline"));
-        check(("a.lost", 1, "offline lease_lost"), ("won.done", 2, ""));
         check(("a.failed", 1, "offline"), ("won.done", 1, "round"));
     }
 

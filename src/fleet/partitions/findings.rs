@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use folkmoot_base::attempts::Attempt;
-pub use folkmoot_base::partitions::{Finding, FindingKind, Findings, LostLease};
+pub use folkmoot_base::partitions::{Finding, FindingKind, Findings, LostLease, RerunCause};
 use folkmoot_core::document::Document;
 use folkmoot_core::document::collections::PARTITION_FINDINGS;
 use folkmoot_core::engine::Replica;
@@ -41,8 +41,10 @@ pub(super) struct Record {
     /// The time by which the clock of that node was ahead of the voters.
     pub node_ahead_ms: u64,
     pub attempt: Option<Attempt>,
-    /// The attempts that began without knowing how `attempt` would end, or the other way round.
+    /// The attempts that did the work of `attempt` again.
     pub rivals: Vec<Attempt>,
+    /// True if they all began after the node of `attempt` had itself given up its worker.
+    pub is_restart: bool,
     pub lease: Option<LostLease>,
 }
 
@@ -65,26 +67,30 @@ impl Record {
             let ahead = |ms: u64| ms.saturating_add(self.node_ahead_ms);
             is_in_time |= overlaps(ahead(self.from_ms), ahead(self.until_ms));
         }
+        is_in_time && (!self.rivals.is_empty() || self.was_cut_off(partition))
+    }
+
+    fn was_cut_off(&self, partition: &Partition) -> bool {
         // An offline attempt proves by itself that its node had no quorum.
-        is_in_time && (is_offline || self.node.as_ref().is_none_or(|node| lacked_quorum(partition, node)))
+        let is_offline = self.attempt.as_ref().is_some_and(|attempt| attempt.offline);
+        is_offline || self.node.as_ref().is_none_or(|node| lacked_quorum(partition, node))
     }
 
-    fn add_to(&self, finding: &mut Finding) {
-        for attempt in self.attempt.iter().chain(&self.rivals) {
-            if finding.attempts.iter().all(|known| known.id != attempt.id) {
-                finding.attempts.push(attempt.clone());
-            }
-        }
-        finding.attempts.sort_by_key(|attempt| (attempt.round, attempt.number, attempt.started_ms));
-        finding.leases.extend(self.lease.clone());
-        finding.leases.sort_by_key(|lease| lease.token);
+    fn cause(&self, partition: &Partition) -> RerunCause {
+        if !self.is_restart && self.was_cut_off(partition) { RerunCause::BothSides } else { RerunCause::WorkerLost }
     }
+}
 
-    fn finding(&self) -> Finding {
-        let mut finding = Finding { name: self.name.clone(), attempts: Vec::new(), leases: Vec::new() };
-        self.add_to(&mut finding);
-        finding
-    }
+/// Combines the records of one task, VM or lock. `None` if none of them is of this kind.
+fn finding_of(records: &[Record], kind: FindingKind, partition: &Partition) -> Option<Finding> {
+    let records = records.iter().filter(|record| record.kinds.contains(&kind));
+    let name = records.clone().next()?.name.clone();
+    let attempts = records.clone().flat_map(|record| record.attempt.iter().chain(&record.rivals));
+    let by_order = BTreeMap::from_iter(attempts.map(|it| ((it.round, it.number, it.started_ms, &it.id), it)));
+    let mut leases = Vec::from_iter(records.clone().filter_map(|record| record.lease.clone()));
+    leases.sort_by_key(|lease| lease.token);
+    let cause = records.map(|record| record.cause(partition)).min().filter(|_| kind == FindingKind::RanTwice);
+    Some(Finding { name, cause, attempts: by_order.into_values().cloned().collect(), leases })
 }
 
 fn lacked_quorum(partition: &Partition, node: &String) -> bool {
@@ -97,17 +103,13 @@ fn lacked_quorum(partition: &Partition, node: &String) -> bool {
 /// Counts the findings of each kind, and names the first ones.
 pub fn summarize<H: Host>(host: &H, partition: &Partition) -> BTreeMap<FindingKind, Findings> {
     let mut summary = BTreeMap::<FindingKind, Findings>::new();
-    let mut last_names = BTreeMap::new();
-    for (_, record) in records_of(host, partition, None) {
-        for &kind in &record.kinds {
-            let findings = summary.entry(kind).or_default();
-            let is_new = last_names.insert(kind, record.name.clone()).as_ref() != Some(&record.name);
-            findings.count += u64::from(is_new);
-            if let Some(last) = findings.items.last_mut().filter(|last| last.name == record.name) {
-                record.add_to(last);
-            } else if findings.items.len() < NAMED_MAX {
-                findings.items.push(record.finding());
-            }
+    for (_, records) in groups_of(host, partition, None) {
+        for kind in BTreeSet::from_iter(records.iter().flat_map(|record| record.kinds.iter().copied())) {
+            let Some(finding) = finding_of(&records, kind, partition) else { continue };
+            let Findings { count, items } = summary.entry(kind).or_default();
+            *count += 1;
+            items.insert(items.partition_point(|earlier| earlier.cause <= finding.cause), finding);
+            items.truncate(NAMED_MAX);
         }
     }
     summary
@@ -121,17 +123,23 @@ pub fn list<H: Host>(
     after: Option<&str>,
     limit: usize,
 ) -> (Vec<Finding>, Option<String>) {
-    let mut items: Vec<Finding> = Vec::new();
-    let mut last_id = None;
-    for (name, record) in records_of(host, partition, after).filter(|(_, it)| it.kinds.contains(&kind)) {
-        if let Some(last) = items.last_mut().filter(|last| last.name == record.name) {
-            record.add_to(last);
-        } else if items.len() < limit {
-            items.push(record.finding());
-        } else {
-            return (items, last_id);
+    // Each cause has its own pass over the records. A position is the number of the pass, and the id of a record.
+    let passes: &[(&str, Option<RerunCause>)] = match kind {
+        FindingKind::RanTwice => &[("1", Some(RerunCause::BothSides)), ("2", Some(RerunCause::WorkerLost))],
+        _ => &[("1", None)],
+    };
+    let (first_pass, after) = after.and_then(|position| position.split_once(':')).unzip();
+    let mut items = Vec::new();
+    let mut position = None;
+    for &(pass, cause) in passes.iter().filter(|(pass, _)| Some(*pass) >= first_pass) {
+        for (last, records) in groups_of(host, partition, after.filter(|_| Some(pass) == first_pass)) {
+            let Some(finding) = finding_of(&records, kind, partition).filter(|it| it.cause == cause) else { continue };
+            if items.len() == limit {
+                return (items, position);
+            }
+            items.push(finding);
+            position = Some(format!("{pass}:{}", &last[PARTITION_FINDINGS.len() + 1..]));
         }
-        last_id = Some(name[PARTITION_FINDINGS.len() + 1..].to_owned());
     }
     (items, None)
 }
@@ -145,17 +153,27 @@ pub fn recently_lost_results<H: Host>(host: &H, within_ms: u64) -> impl Iterator
     recent.filter(|record| record.kinds.contains(&FindingKind::LostToDeletion)).map(|record| record.name)
 }
 
-fn records_of<H: Host>(
+/// The records of a partition for each task, VM or lock, with the document name of the last one.
+fn groups_of<H: Host>(
     host: &H,
     partition: &Partition,
     after: Option<&str>,
-) -> impl Iterator<Item = (Arc<str>, Record)> {
+) -> impl Iterator<Item = (Arc<str>, Vec<Record>)> {
     // The records of earlier partitions are not even decoded.
     let earliest_ms = if partition.complete { partition.from_ms.saturating_sub(CLOCK_ERROR_MS) } else { 0 };
     let is_new_enough = move |_: &Replica, document: &Document| {
         document.cells_of(FIELD).flat_map(|cell| cell.live_entries()).any(|entry| entry.at.ms() >= earliest_ms)
     };
-    records(host, after, is_new_enough).filter(|(_, record)| record.belongs_to(partition))
+    let mut records = records(host, after, is_new_enough).filter(|(_, record)| record.belongs_to(partition)).peekable();
+    std::iter::from_fn(move || {
+        let (mut last, first) = records.next()?;
+        let mut group = vec![first];
+        while let Some((name, record)) = records.next_if(|(_, record)| record.name == group[0].name) {
+            last = name;
+            group.push(record);
+        }
+        Some((last, group))
+    })
 }
 
 /// The records after the id `after` that `is_wanted` accepts. Those of one task, VM or lock follow each other.

@@ -103,15 +103,22 @@ async fn a_report_names_what_ran_twice_what_lost_its_lease_and_what_was_overrule
     cluster.heal().await;
 
     let expected = json!({
-        "ran_twice": ["tasks/late", "tasks/twice"],
+        "ran_twice": ["tasks/late", "tasks/twice", "tasks/crashed"],
         "lost_lease": ["left", "taken", "tasks/abandoned", "vms/web"],
         "overruled": ["tasks/late"],
     });
     let report = report_with(&cluster, &expected).await;
     assert_eq!(report["findings"]["lost_lease"]["items"][1]["leases"][0]["holder"], "west");
+    let path = format!("/v1/partitions/{}/findings?limit=1", report["id"].as_str().unwrap());
+    let mut page = west.get(&path).await.ok();
+    for cause in ["both_sides", "worker_lost"] {
+        page = west.get(&format!("{path}&after={}", page["next"].as_str().unwrap().replace(' ', "%20"))).await.ok();
+        assert_eq!(page["items"][0]["cause"], cause, "{page}");
+    }
+    assert_eq!(page["next"], Value::Null);
     assert_eq!(report["overruled_values"][0]["field"], "image");
     let text = cluster[1].cli(&["partition", "show"]).await.ok().to_owned();
-    let twice = "\n  tasks/twice  west at node-2: lost (lease lost); east at node-0: done\n";
+    let twice = "\n  tasks/twice  on both sides: west at node-2: lost (lease lost); east at node-0: done\n";
     assert!(text.find(twice).is_some_and(|at| Some(at) < text.find("tasks/once")), "{text}");
     assert!(text.contains("apps/a image: node-0 wrote \"east\", which overruled: node-2 wrote \"west\""), "{text}");
     let command = text.lines().find_map(|line| line.strip_prefix("  folkmoot history")).unwrap();

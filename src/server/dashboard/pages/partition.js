@@ -28,8 +28,8 @@ const FINDING_TITLES = {
 };
 const FINDING = {
   Name: ({ name }) => (/^(tasks|vms)\//.test(name) ? documentLink(name) : name),
-  Details: ({ attempts, leases = [] }) => attempts
-    ? attemptList(attempts)
+  Details: ({ cause, attempts, leases = [] }) => attempts
+    ? [badge(cause, cause === 'both_sides' ? 'bad' : 'idle'), attemptList(attempts)]
     : leases.map(({ holder, token }) => `${holder} had the token ${token}`).join(', '),
 };
 const OVERRULED = {
