@@ -113,6 +113,8 @@ impl Clients {
             Kind::Lock => request = programs.locks.act(world, home, client),
             Kind::Deposit => programs.deposits.act(world, home),
             Kind::Task => programs.tasks.act(world, home, client, transaction),
+            Kind::Queue => programs.tasks.add_to_queue(world, home),
+            Kind::Reuse => programs.tasks.reuse_id(world, home),
             Kind::Fence => request = programs.fences.act(world, home, transaction),
             Kind::Place => programs.placements.act(world, home, transaction),
             Kind::Cache => programs.caches.act(world, home),

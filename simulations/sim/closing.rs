@@ -68,7 +68,7 @@ pub(super) fn check_watched(world: &mut World, host: usize, thorough: bool) {
 
 impl Simulation {
     /// Runs until `check` passes at one moment. Returns its last failure if that does not happen in time.
-    fn until_passed(
+    pub(super) fn until_passed(
         &mut self,
         within_us: u64,
         every_us: u64,

@@ -14,8 +14,10 @@ use super::fault::{Fault, name_of};
 use super::names::node_name;
 use super::oracle::liveness::{LOOK_US, Mistakes};
 use super::probe::Probe;
+use super::queues::task_that_ran_twice;
 use super::scenario::{After, Expect, Expectation, Scenario};
 use super::story::seconds;
+use super::tasks::Tasks;
 use super::world::{Next, World};
 
 /// The nodes must agree within this time, unless the scenario sets `within`.
@@ -176,10 +178,10 @@ impl Expectations {
         }
     }
 
-    pub(super) fn check_at_end(&mut self, world: &mut World) {
+    pub(super) fn check_at_end(&mut self, world: &mut World, tasks: &Tasks) {
         for expect in world.plan.scenario.expects.clone() {
             let name = name_of(expect.oracle);
-            if let Some(cause) = self.unmet(world, &expect) {
+            if let Some(cause) = self.unmet(world, tasks, &expect) {
                 world.fail("expectation", None, format!("the expectation `{name}` failed: {cause}"));
             }
             let cause = match expect.oracle {
@@ -212,7 +214,7 @@ impl Expectations {
     }
 
     /// What happened instead of the expected result.
-    fn unmet(&self, world: &World, expect: &Expect) -> Option<String> {
+    fn unmet(&self, world: &World, tasks: &Tasks, expect: &Expect) -> Option<String> {
         let undecided = world.probes.count(Probe::NoQuorum) + world.probes.count(Probe::Undecided);
         let not_joined = &self.not_joined;
         match expect.oracle {
@@ -229,6 +231,8 @@ impl Expectations {
                     if raised.is_empty() { "none".into() } else { list(raised.iter().map(|it| it.to_string())) };
                 (!raised.contains(kind)).then(|| format!("no node raised the alert `{kind}`. Other alerts: {others}"))
             }
+            Expectation::Once => task_that_ran_twice(&tasks.workers.attempts),
+            Expectation::OfflineWork => tasks.queues.undone_offline_work(world, &tasks.workers.attempts),
             Expectation::FullReconcile => {
                 (world.statistics.full_paths == 0).then(|| "no catch-up covered the whole state".into())
             }

@@ -80,6 +80,7 @@
 //! | `network`, `disk`, `host`, `keys`, `rng` | the parts of a simulated world |
 //! | `inject`, `evictions`, `hostile` | faults; members that are evicted and come back; a hostile member |
 //! | [`workload`], `conflicting_writes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `deletion`, `fences` | clients |
+//! | `task_workers`, `queues` | the workers of tasks; a steady stream of tasks at several sites |
 //! | `cache`, `metrics` | clients of the cache; workers that publish metrics, and get work by them |
 //! | `retention` | the upkeep of the nodes, and the clients whose data it removes |
 //! | `knowledge` | clients that share statements, and decide their conflicts |
@@ -158,6 +159,7 @@ mod preset_members;
 pub mod probe;
 mod processes;
 mod programs;
+mod queues;
 mod quorum_requests;
 mod repeats;
 pub mod report;
@@ -172,6 +174,7 @@ mod shrink;
 mod simulation;
 mod stops;
 pub mod story;
+mod task_workers;
 mod tasks;
 pub mod trace;
 mod validation;

@@ -121,6 +121,14 @@ probes! {
     TaskDone, "a task is completed";
     TaskFailed, "a task fails after its last attempt";
     TaskCancelled, "a task is cancelled";
+    TaskClaimedOffline, "a node hands out a task without a quorum";
+    TaskRenewedOffline, "a node renews the lease of a task without a quorum";
+    TaskLeasedAfterHeal, "an attempt that went on without a quorum gets a lease from the voters";
+    TaskIdReused, "a client creates a task with the id of another one";
+    ReportSaved, "a node saves the report of a worker without a quorum";
+    LateSuccessCounted, "a success counts although its worker had lost the lease";
+    SuccessOverruled, "a success is listed, but is not the result of its task";
+    InputLost, "an attempt has used a provisional result that has lost";
     Placed, "a thing is placed on a worker";
     RightGranted, "a quorum grants a replica the right to use capacity of a worker";
     RightGivenBack, "a replica gives back capacity that it does not use";

@@ -83,6 +83,7 @@ impl Programs {
         Placements::on_changed(world, host, names);
         self.evictions.on_changed(world, host, names);
         self.retention.on_changed(world, host, names);
+        self.tasks.on_changed(world, host, names);
         self.vms.on_changed(world, host, names);
         self.services.on_changed(world, host, names);
         self.instances.on_changed(world, host, names);
@@ -167,7 +168,7 @@ impl Programs {
                 }
                 match collection {
                     Some(vms::COLLECTION) => self.vms.history.decided(name, &verdict.register),
-                    Some(tasks::COLLECTION) => self.tasks.decided(name, &verdict.register, &world.decided),
+                    Some(tasks::COLLECTION) => self.tasks.decided(world, name, &verdict.register),
                     Some(capacity::COLLECTION) => self.placements.decided(name, &verdict.register),
                     _ => Ok(()),
                 }

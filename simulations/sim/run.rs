@@ -185,6 +185,7 @@ impl Simulation {
         let converged_us = world.now_us - healed_us;
         self.check_members();
         nat::check_voters(self);
+        self.check_attempts();
         self.check_views();
         self.check_sessions();
         self.check_shares();
@@ -269,7 +270,7 @@ impl Simulation {
         }
         let world = &mut self.driver.world;
         self.driver.programs.acting.check_at_end(world);
-        self.driver.expectations.check_at_end(world);
+        self.driver.expectations.check_at_end(world, &self.driver.programs.tasks);
         self.checkpoints.check_disaster(world);
     }
 

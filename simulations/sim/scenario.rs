@@ -261,6 +261,10 @@ pub enum Expectation {
     Members,
     /// A lease expires, and its holder then stops the work that it did under this lease.
     Leases,
+    /// No task is handed out twice, unless its worker has died.
+    Once,
+    /// Each side of a long partition does the offline tasks that it creates for its own site.
+    OfflineWork,
 }
 
 /// The event from which a time limit counts. Each node must get all earlier writes within that time.

@@ -90,6 +90,7 @@ impl Simulation {
             Next::Closed { link, host } => self.driver.close_end(link, host, "the other end closed"),
             Next::Client => self.clients.act(&mut self.driver),
             Next::Turn { copy } => self.driver.programs.acting.admit_next(&mut self.driver.world, copy),
+            Next::Worker { worker, turn } => self.driver.programs.tasks.on_timer(&mut self.driver.world, worker, turn),
             Next::Deadline { expect } => self.driver.expectations.on_deadline(&mut self.driver.world, expect),
             Next::LookAtMembers => self.driver.expectations.look_at_members(&mut self.driver.world),
             Next::Fault { fault } => self.faults.begin(&mut self.driver, fault),

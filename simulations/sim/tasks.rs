@@ -1,6 +1,8 @@
-//! Clients that create tasks, and workers that do them. Both use the same workflows as a real node.
+//! Clients that create, change, cancel and retry tasks, and that send [workers](super::task_workers) to them. They use
+//! the same workflows as a real node.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::document::Address;
@@ -8,53 +10,40 @@ use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::paxos::DocumentRegister;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::{
-    COLLECTION, Ended, QUEUE_DEFAULT, Queue, Task, TaskError, TaskSpec, TaskState, Tasks as Workflows, fields_of,
+    COLLECTION, QUEUE_DEFAULT, Task, TaskSpec, TaskState, Tasks as Workflows, fields_of, offline,
 };
-use serde_json::{Value as Json, json};
+use serde_json::json;
 
 use super::deletion::delete;
 use super::driver::Driver;
 use super::flows::SimHost;
-use super::oracle::decisions::DecisionHistory;
-use super::oracle::fence::Resources;
-use super::oracle::tasks::Prerequisites;
-use super::oracle::{Verdict, tasks, wrong};
+use super::oracle::tasks::{Uses, decided_task};
+use super::oracle::{Verdict, attempts, tasks, wrong};
 use super::probe::Probe;
+use super::queues::Queues;
 use super::rng::Rng;
 use super::simulation::Simulation;
-use super::workload::Transaction;
+use super::task_workers::{Client, Fate, Reach, Shift, Wanted, WorkerId, Workers};
+use super::workload::{Kind, Transaction};
 use super::world::World;
 
-/// Maximum number of tasks in a run.
-const TASKS_MAX: usize = 24;
+/// Maximum number of tasks in a run, for each client.
+const TASKS_PER_CLIENT: usize = 4;
 /// After the faults are healed, all tasks must end within this time. The limit allows for leases of up to 1.5 s, for
 /// backoffs, and for requests to the voters.
 const END_US: u64 = 60_000_000;
-/// Maximum number of attempts to report how a task ended.
-const TRIES_MAX: usize = 5;
+/// The numbers of the workers that end the last tasks begin here.
+const FIRST_LAST_WORKER: usize = 1_000_000;
 /// The start of the subject of a workflow that retries a task.
 const RETRY: &str = "retry-";
 
 #[derive(Debug, Default)]
 pub struct Tasks {
     rng: Rng,
-    made: usize,
-    resources: Resources,
-    prerequisites: Prerequisites,
-}
-
-/// How a worker does a task.
-#[derive(Clone, Debug)]
-struct Shift {
-    client: usize,
-    /// The task to claim. If it is `None`, the worker claims the next task from the queue.
-    task: Option<usize>,
-    lease: Duration,
-    /// The durations of two pauses: one before the worker starts the task, and one before it ends the task. A pause can
-    /// be longer than the lease.
-    naps: [Duration; 2],
-    starts: bool,
-    end: Ended,
+    /// The tasks, by their numbers.
+    made: Vec<(TaskSpec, Uses)>,
+    pub(super) workers: Workers,
+    pub(super) queues: Queues,
 }
 
 fn id(task: usize) -> String {
@@ -67,59 +56,118 @@ fn name(task: usize) -> String {
 
 impl Tasks {
     pub fn new(seed: u64) -> Self {
-        Self { rng: Rng::of(seed, "tasks"), ..Self::default() }
+        Self { rng: Rng::of(seed, "tasks"), made: Vec::new(), workers: Workers::new(seed), queues: Queues::new(seed) }
     }
 
     fn new_task(&mut self, world: &mut World, home: usize) -> Option<(Address, Write)> {
-        let task = self.made;
-        let count = self.rng.below(3).min(self.made as u64);
-        self.made += 1;
+        let task = self.made.len();
+        let count = self.rng.below(3).min(task as u64);
         let spec = TaskSpec {
             after: (0..count).map(|_| id(self.rng.index(task))).collect(),
             payload: json!(task),
             max_attempts: self.rng.between(1, 4) as u32,
             backoff_ms: self.rng.between(0, 300),
+            offline: Some(self.rng.happens(0.5) && is_gate_open(world, home)),
             ..TaskSpec::default()
         };
-        let address = Address::parse(&name(task)).ok()?;
+        self.note_new(&spec);
         if spec.after.is_empty() {
-            return Some((address, Write::Put(fields_of(&spec, world.now(home).wall_ms).ok()?)));
+            let fields = fields_of(&spec, world.now(home).wall_ms).ok()?;
+            return Some((Address::parse(&name(task)).ok()?, Write::Put(fields)));
         }
-        self.prerequisites.of.insert(id(task), spec.after.clone());
-        world.begin_flow(home, None, move |host| async move {
-            if let Ok(fields) = Workflows::on(host.clone()).new_fields(&id(task), &spec).await {
-                _ = host.write(&[(address, Write::Put(fields))]);
-            }
-        });
+        create(world, home, task, spec);
         None
     }
 
-    fn shift(&mut self, client: usize, task: Option<usize>) -> Shift {
+    fn note_new(&mut self, spec: &TaskSpec) {
+        self.workers.prerequisites.of.insert(id(self.made.len()), spec.after.clone());
+        self.made.push((spec.clone(), Uses { is_offline: spec.offline == Some(true), ..Uses::default() }));
+    }
+
+    /// Adds a task to the steady stream of the [`Queues`].
+    pub(super) fn add_to_queue(&mut self, world: &mut World, home: usize) {
+        let task = self.made.len();
+        let spec = self.queues.next_task(world, home, &id(task), is_gate_open(world, home));
+        self.note_new(&spec);
+        create(world, home, task, spec);
+        self.queues.keep_working(world, &mut self.workers);
+    }
+
+    /// Creates a task again that this node does not have. It may still exist on the other side of a partition.
+    pub(super) fn reuse_id(&mut self, world: &mut World, home: usize) {
+        let missing = Vec::from_iter((0..self.made.len()).filter(|task| !world.is_visible(home, &name(*task))));
+        let Some(task) = self.rng.pick(&missing).copied() else { return };
+        let (spec, uses) = &mut self.made[task];
+        if self.rng.happens(0.5) {
+            spec.offline = Some(spec.offline != Some(true) && is_gate_open(world, home));
+        }
+        uses.is_offline |= spec.offline == Some(true);
+        uses.reuses += 1;
+        world.probes.reached(Probe::TaskIdReused);
+        create(world, home, task, spec.clone());
+    }
+
+    fn shift(&mut self, task: usize) -> Shift {
         let rng = &mut self.rng;
-        let mut nap = || Duration::from_millis(rng.between(0, 600));
-        let naps = [nap(), nap()];
-        let end = match rng.below(10) {
-            0..6 => Ended::Done { result: json!(rng.below(1_000)) },
-            6..9 => Ended::Failed { error: "no luck".to_owned(), retry: rng.happens(0.8) },
-            _ => Ended::GivenBack,
-        };
-        let lease = Duration::from_millis(rng.between(100, 1_500));
-        Shift { client, task, lease, naps, starts: rng.happens(0.5), end }
+        let next = Wanted::Next(QUEUE_DEFAULT.to_owned(), Duration::from_millis(rng.between(0, 600)));
+        let renews = rng.happens(0.4);
+        let work_ms = if renews && rng.happens(0.4) { 6_000 } else { 1_200 };
+        let fates =
+            [(Fate::Succeeds, 12), (Fate::Fails { retry: rng.happens(0.8) }, 5), (Fate::GivesBack, 2), (Fate::Dies, 1)];
+        Shift {
+            client: rng
+                .weighted(&[(Client::Current, 4), (Client::Script, 1), (Client::Previous, 1)])
+                .unwrap_or(Client::Current),
+            reach: rng
+                .weighted(&[(Reach::OwnNode, 2), (Reach::OwnSide, 1), (Reach::Anywhere, 1)])
+                .unwrap_or(Reach::OwnNode),
+            wanted: if rng.happens(0.5) { Wanted::Task(id(task)) } else { next },
+            lease: Duration::from_millis(rng.between(100, 1_500)),
+            work: Duration::from_millis(rng.between(0, work_ms)),
+            // The longer time lets a node find out that its voters do not answer.
+            timeout: Duration::from_secs(if rng.happens(0.5) { 1 } else { 8 }),
+            starts: rng.happens(0.5),
+            renews,
+            is_stubborn: rng.happens(0.4),
+            fate: rng.weighted(&fates).unwrap_or(Fate::Succeeds),
+        }
     }
 
     /// Checks a decision that a quorum made about a task.
-    pub fn decided(&mut self, task: &str, guard: &DocumentRegister, history: &DecisionHistory) -> Verdict {
-        tasks::check(task, history)?;
-        self.resources.held("tasks", task, &guard.lock)
+    pub fn decided(&mut self, world: &World, name: &str, guard: &DocumentRegister) -> Verdict {
+        let Workers { attempts, resources, .. } = &mut self.workers;
+        attempts.on_decided(&decided_task(&guard.fields), world.now_us);
+        let mut of_actor = Uses::default();
+        let number = name.strip_prefix("tasks/t").and_then(|number| number.parse::<usize>().ok());
+        let uses = number.and_then(|number| self.made.get_mut(number)).map_or(&mut of_actor, |(_, uses)| uses);
+        let reports = attempts.runs.iter().filter(|run| run.report.is_some() && name.ends_with(&run.task.id));
+        uses.reported.extend(reports.filter_map(|run| run.task.attempt_id.clone()));
+        tasks::check(name, &world.decided, uses)?;
+        resources.held("tasks", name, &guard.lock)
+    }
+
+    pub(super) fn on_changed(&mut self, world: &World, host: usize, names: &[Arc<str>]) {
+        for id in names.iter().filter_map(|name| name.strip_prefix("tasks/")).filter(|_| !self.made.is_empty()) {
+            self.workers.attempts.on_changed(world, host, id);
+        }
+    }
+
+    pub(super) fn on_timer(&mut self, world: &mut World, worker: WorkerId, turn: u64) {
+        self.workers.on_timer(world, worker, turn);
+        let workload = &world.plan.scenario.workload;
+        if workload.mix.contains_key(&Kind::Queue) && world.now_us < workload.until.as_us() {
+            self.queues.keep_working(world, &mut self.workers);
+        }
     }
 
     /// Lets a client take one random action: create a task, work on a task, change a task, or retry one.
     pub(super) fn act(&mut self, world: &mut World, home: usize, client: usize, transaction: &mut Transaction) {
-        if self.made == 0 || self.made < TASKS_MAX && self.rng.happens(0.15) {
+        let has_room = self.made.len() < TASKS_PER_CLIENT * world.plan.scenario.workload.clients;
+        if self.made.is_empty() || has_room && self.rng.happens(0.15) {
             transaction.writes.extend(self.new_task(world, home));
             return;
         }
-        let task = self.rng.index(self.made);
+        let task = self.rng.index(self.made.len());
         match self.rng.below(12) {
             10.. => transaction.writes.extend(self.change_task(world, home, task)),
             0 => {
@@ -130,9 +178,9 @@ impl Tasks {
             }
             1..5 if task_at(world, home, task).is_some_and(|task| can_be_retried(&task)) => retry(world, home, task),
             _ => {
-                let task = Some(task).filter(|_| self.rng.happens(0.5));
-                let shift = self.shift(client, task);
-                Self::begin_shift(world, home, shift);
+                // At each host, a client works on one task at a time.
+                let shift = self.shift(task);
+                self.workers.begin(world, (home, client), shift);
             }
         }
     }
@@ -144,6 +192,7 @@ impl Tasks {
         let address = Address::parse(&name(task)).ok()?;
         let is_done = task_at(world, home, task)?.state == TaskState::Done;
         if task % 2 == 1 && (is_done || self.rng.happens(0.1)) {
+            self.workers.attempts.withdrawn.insert(id(task));
             world.begin_flow(home, None, move |host| async move { _ = delete(&host, &address).await });
             return None;
         }
@@ -151,12 +200,7 @@ impl Tasks {
         Some((address, Write::Put(fields)))
     }
 
-    fn begin_shift(world: &mut World, home: usize, shift: Shift) {
-        // At each host, a client works on one task at a time.
-        world.begin_flow(home, Some(format!("client-{}", shift.client)), |sim_host| work(sim_host, shift));
-    }
-
-    fn end_task(world: &mut World, home: usize, task: usize) {
+    fn end_task(&mut self, world: &mut World, home: usize, task: usize) {
         if task_at(world, home, task).is_some_and(|task| can_be_retried(&task)) {
             return retry(world, home, task);
         }
@@ -167,13 +211,35 @@ impl Tasks {
         if !task_at(world, home, task).is_some_and(is_free) {
             return;
         }
-        // Use a separate client for each task, because a client works on one task at a time.
-        let client = usize::MAX - task;
-        let end = Ended::Done { result: Json::Null };
-        let lease = Duration::from_secs(1);
-        let naps = [Duration::ZERO; 2];
-        Self::begin_shift(world, home, Shift { client, task: Some(task), lease, naps, starts: false, end });
+        let shift = Shift {
+            client: Client::Previous,
+            reach: Reach::OwnNode,
+            wanted: Wanted::Task(id(task)),
+            lease: Duration::from_secs(1),
+            work: Duration::ZERO,
+            timeout: Duration::from_secs(8),
+            starts: false,
+            renews: false,
+            is_stubborn: false,
+            fate: Fate::Succeeds,
+        };
+        self.workers.begin(world, (home, FIRST_LAST_WORKER + task), shift);
     }
+}
+
+fn is_gate_open(world: &World, host: usize) -> bool {
+    world.hosts[host].replica().is_some_and(|replica| offline::check_gate(replica).is_ok())
+}
+
+fn create(world: &mut World, home: usize, task: usize, spec: TaskSpec) {
+    world.begin_flow(home, None, move |host| async move {
+        let tasks = Workflows::on(host.clone());
+        if let (Ok(fields), Ok(address)) = (tasks.new_fields(&id(task), &spec).await, Address::parse(&name(task)))
+            && tasks.get(&id(task)).is_err()
+        {
+            _ = host.write(&[(address, Write::Put(fields))]);
+        }
+    });
 }
 
 fn can_be_retried(task: &Task) -> bool {
@@ -190,87 +256,46 @@ pub(super) fn check_deletion(host: &SimHost, name: &str) {
     if host.subject() == "retention" {
         let index = host.index();
         let verdict = host.read_replica(|replica| tasks::check_unneeded(replica, name, host.now()));
-        host.report(move |_, world| world.record_verdict(index, verdict));
-    }
-}
-
-/// A worker claims a task, does it, and reports how it ended.
-async fn work(host: SimHost, shift: Shift) {
-    let tasks = Workflows::on(host.clone());
-    let worker = format!("client-{}", shift.client);
-    let claimed = match shift.task {
-        Some(task) => tasks.claim(&id(task), &worker, shift.lease).await.ok(),
-        None => {
-            let queue = Queue::on(host.clone(), QUEUE_DEFAULT);
-            queue.claim(&worker, shift.lease, shift.naps[0]).await.ok().flatten()
-        }
-    };
-    if let Some(claim) = claimed {
-        let id = claim.task.id;
-        let token = claim.grant.token;
-        host.reached(Probe::TaskClaimed);
-        let started = id.clone();
-        let results = claim.results;
-        let index = host.index();
-        host.report(move |programs, world| {
-            world.probes.reached_if(Probe::TaskFollowed, !results.is_empty());
-            world.record_verdict(index, programs.tasks.prerequisites.check_start(&started, &results));
+        let name = name.to_owned();
+        host.report(move |_, world| {
+            world.decided.on_deleted(&name);
+            world.record_verdict(index, verdict);
         });
-        host.sleep(shift.naps[0]).await;
-        write(&host, &id, token);
-        if shift.starts {
-            let _ = tasks.start(&id, token).await;
-        }
-        host.sleep(shift.naps[1]).await;
-        write(&host, &id, token);
-        end(&host, &id, token, shift.end).await;
-    }
-}
-
-/// A worker writes to the resource that its token protects.
-fn write(host: &SimHost, task: &str, token: u64) {
-    let name = format!("{COLLECTION}/{task}");
-    host.report(move |programs, world| {
-        let overtaken = programs.tasks.resources.write(&name, token);
-        world.probes.reached_if(Probe::TaskLost, overtaken);
-    });
-}
-
-async fn end(host: &SimHost, id: &str, token: u64, ended: Ended) {
-    let tasks = Workflows::on(host.clone());
-    let is_cancelled = tasks.get(id).is_ok_and(|task| task.cancel);
-    let ended = if is_cancelled { Ended::Cancelled } else { ended };
-    if let Ended::Done { result } = ended.clone() {
-        let id = id.to_owned();
-        host.report(move |programs, _| programs.tasks.prerequisites.reported.entry(id).or_default().push(result));
-    }
-    for _ in 0..TRIES_MAX {
-        match tasks.end(id, token, &ended).await {
-            Ok(task) => {
-                return host.reached(match task.state {
-                    TaskState::Cancelled => Probe::TaskCancelled,
-                    TaskState::Failed => Probe::TaskFailed,
-                    _ => Probe::TaskDone,
-                });
-            }
-            // The voters could not decide. Try again.
-            Err(TaskError::Decide(_) | TaskError::Lock(_)) => host.sleep(Duration::from_millis(200)).await,
-            Err(_) => return,
-        }
     }
 }
 
 impl Simulation {
+    /// Waits until the voters have settled all attempts, and then checks what has become of the reports. No further
+    /// worker may run before this, because it would make up for a report that was thrown away.
+    pub(super) fn check_attempts(&mut self) {
+        let made = self.driver.programs.tasks.made.len();
+        let Some(home) = self.driver.world.home_with_quorum().filter(|_| made > 0) else { return };
+        let deadline_us = self.driver.world.now_us + END_US;
+        self.pursue(deadline_us, 300_000, |driver| driver.programs.tasks.workers.are_idle(), |_| ());
+        let (_, verdict) = self.until_passed(END_US, 300_000, |driver| {
+            let shown = |host: &SimHost| {
+                let tasks = Workflows::on(host.clone());
+                Vec::from_iter((0..made).filter_map(|task| tasks.get(&id(task)).ok()))
+            };
+            let hosts = driver.world.stayers().into_iter();
+            (home, attempts::check_settled(&Vec::from_iter(hosts.filter_map(|host| driver.lend(host, None, shown)))))
+        });
+        let Driver { world, programs, .. } = &mut self.driver;
+        let verdict = verdict.and_then(|()| programs.tasks.workers.attempts.check_runs(world, home));
+        world.record_verdict(home, verdict);
+    }
+
     /// Lets one host finish all open tasks after the faults are healed. This check finds tasks that are lost or stuck.
     pub(super) fn end_all_tasks(&mut self) {
-        let Some(home) = self.driver.world.home_with_quorum().filter(|_| self.driver.programs.tasks.made > 0) else {
+        let Some(home) = self.driver.world.home_with_quorum().filter(|_| !self.driver.programs.tasks.made.is_empty())
+        else {
             return;
         };
-        let open = |driver: &Driver| open_tasks(&driver.world, home, driver.programs.tasks.made);
+        let open = |driver: &Driver| open_tasks(&driver.world, home, driver.programs.tasks.made.len());
         // A retry that is under way opens its task again.
         let have_ended = |driver: &Driver| open(driver).is_empty() && !driver.world.flows.is_any_busy(RETRY);
         let in_time = self.pursue(self.driver.world.now_us + END_US, 300_000, have_ended, |driver| {
-            open(driver).into_iter().for_each(|task| Tasks::end_task(&mut driver.world, home, task));
+            open(driver).into_iter().for_each(|task| driver.programs.tasks.end_task(&mut driver.world, home, task));
         });
         if !in_time {
             let open = open(&self.driver);
@@ -312,7 +337,8 @@ fn task_at(world: &World, host: usize, task: usize) -> Option<Task> {
     task_with_id(world, host, &id(task))
 }
 
-fn task_with_id(world: &World, host: usize, id: &str) -> Option<Task> {
+/// The task as the voters have decided it, as far as this host knows.
+pub(super) fn task_with_id(world: &World, host: usize, id: &str) -> Option<Task> {
     let view = world.hosts[host].replica()?.view(&format!("{COLLECTION}/{id}"))?;
     Some(Task::of(id, &view.fields, Vec::new()))
 }

@@ -89,12 +89,16 @@ pub enum Kind {
     Policy,
     /// Creates or replaces a document.
     Put,
+    /// Adds a task to the queue of a site or to a shared one, which steady workers at each host serve.
+    Queue,
     /// Removes an element from a set.
     Remove,
     /// A person reopens a conflict that was resolved before.
     Reopen,
     /// Makes a numbered increment, or repeats one whose answer was lost.
     Repeat,
+    /// Creates a task with the id of one that the node has seen deleted, or has never seen.
+    Reuse,
     /// Changes the schema of the collection that `Dispute` writes to.
     Schema,
     /// Adds or removes a service that the nodes check, or lets a service fail or recover.
@@ -332,6 +336,7 @@ impl WorkloadGenerator {
             Kind::Cache | Kind::Metric | Kind::Service | Kind::Instance => return transaction.asks = Some(kind),
             Kind::Key | Kind::Knowledge | Kind::Ttl | Kind::Worker => return transaction.asks = Some(kind),
             Kind::Deposit | Kind::Message | Kind::Model | Kind::Repeat => return transaction.asks = Some(kind),
+            Kind::Queue | Kind::Reuse => return transaction.asks = Some(kind),
             Kind::Settle => return transaction.conflict_action = Some(ConflictAction::Settle),
             Kind::Reopen => return transaction.conflict_action = Some(ConflictAction::Reopen),
             Kind::Lock | Kind::Decide | Kind::Task | Kind::Place | Kind::Fence | Kind::Vm => {

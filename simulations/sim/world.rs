@@ -26,6 +26,7 @@ use super::probe::Probes;
 use super::quorum_requests::Question;
 use super::rng::Rng;
 use super::run_metrics::Spread;
+use super::task_workers::WorkerId;
 use super::trace::{Entry, Trace, What};
 
 /// A world counts as large if it has more hosts than this.
@@ -48,6 +49,8 @@ pub(super) enum Next {
     Closed { link: u64, host: usize },
     Client,
     Turn { copy: usize },
+    // A worker of tasks ends a pause, or gives up a request.
+    Worker { worker: WorkerId, turn: u64 },
     // The time limit of an expectation begins or ends.
     Deadline { expect: usize },
     // The oracle looks at what each node knows about the members.

@@ -170,9 +170,11 @@ impl End<'_> {
             Expectation::Alert => soon(async || self.has_alert(expect.kind.as_deref().unwrap_or_default()).await).await,
             Expectation::Quorum => soon(async || self.has_quorum().await).await,
             Expectation::Voters => soon(async || self.has_best_voters().await).await,
-            Expectation::FullReconcile | Expectation::Rebuilt | Expectation::Members => {
-                Some("real nodes do not show this".to_owned())
-            }
+            Expectation::FullReconcile
+            | Expectation::Rebuilt
+            | Expectation::Members
+            | Expectation::Once
+            | Expectation::OfflineWork => Some("real nodes do not show this".to_owned()),
         };
         Some(Verdict::new(name, nodes, Vec::from_iter(wrong)))
     }

@@ -160,8 +160,8 @@ fn refused_writer(scenario: &Scenario, setting: &Setting) -> Option<Refusal> {
         Add | Batch | Contested | Count | Decide | Delete | Dispute | First | Flag | Heartbeat | Incr | Json | Load
         | Lock | MapIncr | MapSet | MapUnset | Max | Min | Put | Remove | Set | Shape | Text | Unset => None,
         Advise | Cache | Deposit | Fence | Index | Merge | Message | Metric | Model | Place | Policy | Reopen
-        | Repeat | Schema | Service | Instance | Settle | Task | Trace | Vm | Key | Knowledge | Tally | Ttl
-        | Worker => {
+        | Repeat | Schema | Service | Instance | Settle | Task | Trace | Vm | Key | Knowledge | Tally | Ttl | Queue
+        | Reuse | Worker => {
             let cause = only_simulated(&format!("`{kind}` in `mix`"), "only simulated clients make these writes");
             Some((format!("workload.mix.{kind}"), cause))
         }
@@ -176,6 +176,7 @@ fn refused_expectation(scenario: &Scenario) -> Option<Refusal> {
             Decided if has_kind(scenario, Kind::Lock) || has_kind(scenario, Kind::Decide) => return None,
             Decided => "it sees only the answers to `lock` and `decide` in the `mix` of a workload",
             Members => "it cannot ask all nodes about all members twice a second",
+            Once | OfflineWork => "its clients do no tasks",
             FullReconcile | Rebuilt => "it cannot see this step inside a real node",
         };
         let what = format!("the expectation `{}`", name_of(expect.oracle));

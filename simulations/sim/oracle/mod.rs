@@ -25,6 +25,7 @@
 //! | only a quorum evicts members | [`evictions`] |
 //! | only members that the quorum has long been without expire | [`expiry`] |
 //! | tasks change state only as allowed, each has one worker at a time, and every task ends | [`tasks`] |
+//! | each report on a task is its result or a listed attempt, and none stays provisional after the heal | [`attempts`] |
 //! | all nodes report the same partitions, and a planned partition is among them | [`partitions`] |
 //! | placements stay within a worker's limits, and acknowledged placements are not lost | [`capacity`] |
 //! | a node that knows of a fence applies no writes beyond it, except writes that another member has already applied | [`replicas`] |
@@ -46,6 +47,7 @@
 
 pub mod ages;
 pub mod agreement;
+pub mod attempts;
 pub mod audit;
 pub mod bounds;
 pub mod cache;

@@ -1,7 +1,7 @@
 //! Tasks change state only as allowed, each has one worker at a time, none starts before its prerequisites are done,
 //! and every task ends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_core::crdt::Value;
 use folkmoot_core::engine::paxos::DecidedFields;
@@ -12,35 +12,65 @@ use serde_json::{Map, Value as Json};
 use super::decisions::DecisionHistory;
 use super::{Verdict, wrong};
 
-fn state(fields: &DecidedFields) -> TaskState {
+/// The task that has only these fields.
+pub fn decided_task(fields: &DecidedFields) -> Task {
     let value = |bytes: &Vec<u8>| Value::decode(bytes).ok().map(Value::into_json);
     let decided: Map<_, _> =
         fields.iter().filter_map(|(name, decided)| Some((name.to_owned(), value(decided.value.as_ref()?)?))).collect();
-    Task::of("", &decided, Vec::new()).state
+    Task::of("", &decided, Vec::new())
+}
+
+/// What the clients have done with the id of a task, as far as that allows further steps.
+#[derive(Debug, Default)]
+pub struct Uses {
+    /// True if one of the tasks with this id is an offline task.
+    pub is_offline: bool,
+    /// How often a client has created the task again.
+    pub reuses: usize,
+    /// The attempts whose workers have sent a report.
+    pub reported: BTreeSet<String>,
 }
 
 /// Checks that each change of state is allowed, and that a final state never changes. The history may have gaps,
 /// because it contains only the decisions that a client received.
-pub fn check(task: &str, history: &DecisionHistory) -> Verdict {
-    let mut last = None::<(u64, TaskState)>;
-    let mut ended = None::<(u64, TaskState)>;
-    for (version, fields) in history.of(task) {
+pub fn check(name: &str, history: &DecisionHistory, uses: &Uses) -> Verdict {
+    let mut last = None::<(u64, Task)>;
+    let mut outdated = BTreeSet::new();
+    let mut reuses = uses.reuses;
+    for (version, fields) in history.of(name) {
         // The freed register of a deleted task is empty, like that of a new one. Any decision in it is still wrong.
-        if fields.iter().next().is_none() && history.was_deleted(task) {
+        if fields.iter().next().is_none() && history.was_deleted(name) {
             continue;
         }
-        let now = state(fields);
-        if let Some((at, end)) = ended.filter(|(_, end)| *end != now) {
-            return wrong("tasks", format!("{task} was {end} at version {at}, but is {now} at version {version}"));
+        let now = decided_task(fields);
+        let Some((at, before)) = last.replace((version, now.clone())) else { continue };
+        if before.attempt_id != now.attempt_id {
+            outdated.extend(before.attempt_id.clone());
         }
-        let follows = last.filter(|(at, before)| at + 1 == version && *before != now);
-        if let Some((_, before)) = follows.filter(|(_, before)| !before.may_become(now)) {
-            return wrong("tasks", format!("{task} went from {before} to {now} at version {version}"));
+        if !uses.is_offline && now.attempt_id.as_ref().is_some_and(|id| outdated.contains(id)) {
+            return wrong("tasks", format!("{name} went back to an earlier attempt at version {version}"));
         }
-        last = Some((version, now));
-        ended = last.filter(|_| now == TaskState::Done).or(ended);
+        let is_allowed = match before.state {
+            TaskState::Done => now.state == TaskState::Done && before.attempt_id == now.attempt_id,
+            state => state == now.state || at + 1 < version || state.may_become(now.state),
+        };
+        if is_allowed || is_settlement(&before, &now, uses) {
+            continue;
+        }
+        if reuses == 0 || !before.state.is_finished() {
+            let (before, now) = (before.state, now.state);
+            return wrong("tasks", format!("{name} was {before} at version {at}, but is {now} at version {version}"));
+        }
+        reuses -= 1;
     }
     Ok(())
+}
+
+/// True if this step can be the outcome of an attempt that had no lease.
+fn is_settlement(before: &Task, now: &Task, uses: &Uses) -> bool {
+    let has_reported = now.attempt_id.as_ref().is_some_and(|id| uses.reported.contains(id));
+    let is_late_report = has_reported && before.attempt_id == now.attempt_id && !now.state.is_held();
+    matches!(before.state, TaskState::Pending | TaskState::Failed) && (uses.is_offline || is_late_report)
 }
 
 /// What the clients know about prerequisites, without asking a node.

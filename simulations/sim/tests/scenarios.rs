@@ -255,6 +255,26 @@ fn a_partition_report_is_checked_against_the_planned_cut() {
     }
 }
 
+#[test]
+#[ignore = "slow: tries many seeds"]
+fn planted_bugs_of_reports_and_offline_tasks_are_found() {
+    let bugs = [
+        ("reports-outlast-faults", Mutant::ReportDropped, "although the success of run"),
+        ("reports-outlast-faults", Mutant::ReportDropped, "must count"),
+        ("reports-outlast-faults", Mutant::ReportUnsaved, "has a receipt"),
+        ("reports-outlast-faults", Mutant::LateReportWins, "went back to an earlier attempt"),
+        ("reports-outlast-faults", Mutant::NeverSettled, "is not settled"),
+        ("reports-outlast-faults", Mutant::OrdinaryOffline, "both have a lease"),
+        ("sites-work-apart", Mutant::NeverOffline, "was not done in time"),
+        ("sites-work-apart", Mutant::ProvisionalInput, "got the provisional result"),
+        ("sites-work-apart", Mutant::InputLossUnflagged, "is not flagged"),
+        ("restarts-repeat-no-task", Mutant::OfflineAtOnce, "was handed out twice"),
+    ];
+    for (name, mutant, text) in bugs {
+        search(name, mutant, 1..=32, |finding| finding.text.contains(text));
+    }
+}
+
 /// Asserts that `oracle` finds the planted bug with its listed seed, or with one of the first 16.
 fn check_found(name: &str, mutant: Mutant, oracle: &str) {
     search(name, mutant, 1..=16, |finding| finding.oracle == oracle);
