@@ -29,6 +29,7 @@ async def check(cluster: Cluster, adapters: dict[str, Adapter]) -> None:
         await _finishes(await _start(cluster, adapters["python"], "threaded.py"), "copied b.db")
         await _finishes(await _start(cluster, adapters["python"], "past.py"), "'goal': 'rest'")
         await _finishes(await _start(cluster, adapters["python"], "offline.py"), "printed False")
+        await _finishes(await _start(cluster, adapters["python"], "gpus.py"), "trained on 2 GPUs")
         await _finishes(await _start(cluster, adapters["python"], "agents.py"), "'text': 'hello'")
         worker = await _start(cluster, adapters["python"], "worker.py")
         try:

@@ -6,6 +6,7 @@ Without the word PYTEST_DONT_REWRITE, pytest warns if a program has imported thi
 from .backlog import Priority
 from .blocking import (
     Cache,
+    Capacity,
     Client,
     Conflicts,
     History,
@@ -38,18 +39,20 @@ from .errors import (
     Unavailable,
     Untrusted,
 )
-from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
+from .fleet import AsyncCapacity, AsyncTasks, AsyncVms, AsyncWorkers
 from .leases import check_lease
 from .locks import AsyncLock, Grant
 from .messages import AsyncInbox, Dropped, Message, Sent
 from .node import AsyncNode, Node, start
+from .queues import AsyncQueue
 from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge, AsyncSchemas
 from .retry import Backoff
 from .subscription import Change, Enter, Leave, Synced, Update
-from .tasks import AsyncQueue, AsyncTask
+from .tasks import AsyncTask
 
 __all__ = [
     "AsyncCache",
+    "AsyncCapacity",
     "AsyncClient",
     "AsyncConflicts",
     "AsyncHistory",
@@ -66,6 +69,7 @@ __all__ = [
     "Backoff",
     "Behind",
     "Cache",
+    "Capacity",
     "Change",
     "Client",
     "Conflicts",

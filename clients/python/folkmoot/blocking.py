@@ -6,15 +6,18 @@ from typing import Any, Self, TypeVar, Unpack, cast
 
 from .arguments import checked
 from .cache import AsyncCache, ComputeOptions
+from .claims import Claiming
 from .client import AsyncClient, Options
 from .drivers import BLOCKING, run
-from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
+from .fleet import AsyncCapacity, AsyncTasks, AsyncVms, AsyncWorkers
 from .locks import AsyncLock, Grant, LockOptions
 from .messages import AsyncInbox
+from .queues import AsyncQueue
 from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge, AsyncSchemas
 from .runner import Blocking, blocking, iterating, wrapping
 from .target import Target
-from .tasks import AsyncQueue, AsyncTask, check_handler
+from .tasks import AsyncTask
+from .worker import check_handler
 
 C = TypeVar("C", bound=AsyncClient)
 T = TypeVar("T")
@@ -63,7 +66,8 @@ class Task(Blocking[AsyncTask]):
         super().__init__(of_this_process)
         self.id, self.payload, self.attempt, self.attempts = task.id, task.payload, task.attempt, task.attempts
         self.results, self.writes_may_be_missing = task.results, task.writes_may_be_missing
-        self.offline, self._task = task.offline, task
+        self.queue, self.requires, self.timeout = task.queue, task.requires, task.timeout
+        self.attempt_id, self.offline, self._task = task.attempt_id, task.offline, task
 
     @property
     def token(self) -> int:
@@ -87,21 +91,43 @@ class Queue(Blocking[AsyncQueue]):
 
     push = blocking(AsyncQueue.push)
     set_offline = blocking(AsyncQueue.set_offline)
+    pause = blocking(AsyncQueue.pause)
+    resume = blocking(AsyncQueue.resume)
+    cancel = blocking(AsyncQueue.cancel)
 
-    def claim(self, *, worker: str | None = None, lease: float = 30, wait: float | None = None) -> Task | None:
+    def claim(
+        self,
+        *,
+        worker: str | None = None,
+        lease: float = 30,
+        wait: float | None = None,
+        other_queues: Sequence[str] = (),
+    ) -> Task | None:
         """Returns a task, or None if none has come within `wait` seconds. You must renew its lease."""
-        claiming = self._inner()._claiming(worker, lease, wait)
-        try:
-            return Task(task) if (task := run(self._inner()._take(claiming, wait))) else None
-        except BaseException:
-            # Ctrl-C can come just after the claim.
-            run(self._inner()._undo(claiming))
-            raise
+        return _take(self._inner()._claiming(worker, lease, wait, other_queues))
 
-    def work(self, handler: Callable[[Task], Any], *, worker: str | None = None, lease: float = 30) -> None:
-        """Runs `handler` for one task at a time, until the client is closed. `AsyncQueue.work` has the rules."""
+    def work(
+        self,
+        handler: Callable[[Task], Any],
+        *,
+        worker: str | None = None,
+        lease: float = 30,
+        other_queues: Sequence[str] = (),
+        concurrency: int | None = None,
+    ) -> None:
+        """Runs `handler` for each task, until the client is closed. `AsyncQueue.work` has the rules."""
         check_handler(handler)
-        run(self._inner().work(lambda task: handler(Task(task)), worker=worker, lease=lease))
+        options: dict[str, Any] = {"other_queues": other_queues, "concurrency": concurrency}
+        run(self._inner().work(lambda task: handler(Task(task)), worker=worker, lease=lease, **options))
+
+
+def _take(claiming: Claiming) -> Task | None:
+    try:
+        return Task(task) if (task := run(claiming.take())) else None
+    except BaseException:
+        # Ctrl-C can come just after the claim.
+        run(claiming.undo())
+        raise
 
 
 class Cache(Blocking[AsyncCache]):
@@ -169,6 +195,10 @@ class Tasks(Blocking[AsyncTasks]):
     cancel = blocking(AsyncTasks.cancel)
     retry = blocking(AsyncTasks.retry)
 
+    def claim(self, id: str, *, worker: str | None = None, lease: float = 30) -> Task:
+        """Claims this task. You must renew its lease. `AsyncTasks.claim` has the rules."""
+        return cast(Task, _take(run(self._inner()._claiming(id, worker, lease))))
+
 
 class Workers(Blocking[AsyncWorkers]):
     """The workers of the cluster."""
@@ -184,6 +214,16 @@ class Workers(Blocking[AsyncWorkers]):
     leave = blocking(AsyncWorkers.leave)
     work = blocking(AsyncWorkers.work)
     assign = blocking(AsyncWorkers.assign)
+
+
+class Capacity(Blocking[AsyncCapacity]):
+    """The limits of workers, and the reservations on them."""
+
+    get = blocking(AsyncCapacity.get)
+    find = iterating(AsyncCapacity.find)
+    set = blocking(AsyncCapacity.set)
+    place = blocking(AsyncCapacity.place)
+    release = blocking(AsyncCapacity.release)
 
 
 class Vms(Blocking[AsyncVms]):
@@ -229,7 +269,7 @@ class Client(Blocking[AsyncClient]):
         inner = self._inner
         self.conflicts, self.history = Conflicts(lambda: inner().conflicts), History(lambda: inner().history)
         self.knowledge, self.tasks = Knowledge(lambda: inner().knowledge), Tasks(lambda: inner().tasks)
-        self.schemas = Schemas(lambda: inner().schemas)
+        self.schemas, self.capacity = Schemas(lambda: inner().schemas), Capacity(lambda: inner().capacity)
         self.workers, self.vms = Workers(lambda: inner().workers), Vms(lambda: inner().vms)
 
     get = blocking(AsyncClient.get)

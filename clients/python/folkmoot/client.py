@@ -14,11 +14,12 @@ from .delivery import Delivery, wait_for_delivery
 from .documents import Document, Neighbour, Receipt, check_condition, path_of
 from .drivers import BLOCKING, AsyncioDriver
 from .errors import FolkmootError, OutcomeUnknown, Refused
-from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
+from .fleet import AsyncCapacity, AsyncTasks, AsyncVms, AsyncWorkers
 from .locks import AsyncLock, LockOptions
 from .messages import AsyncInbox, Sent
 from .nodes import RELEASE_MAX, Nodes
 from .offline import Offline
+from .queues import AsyncQueue
 from .request import Request, encode, segment
 from .resources import (
     AsyncConflicts,
@@ -35,7 +36,6 @@ from .retry import Backoff
 from .session import Session, log
 from .subscription import Change, changes, events
 from .target import Target
-from .tasks import AsyncQueue
 from .updates import Updater
 from .writes import Writes
 
@@ -98,7 +98,8 @@ class AsyncClient:
         self._waiters, self.knowledge = Waiters(driver), AsyncKnowledge(writes)
         self.conflicts, self.history = AsyncConflicts(writes), AsyncHistory(writes)
         self.schemas, self._offline = AsyncSchemas(writes), Offline(self._nodes)
-        self.tasks, self.workers, self.vms = AsyncTasks(writes), AsyncWorkers(writes), AsyncVms(writes)
+        self.tasks, self.capacity = AsyncTasks(writes, self._offline), AsyncCapacity(writes)
+        self.workers, self.vms = AsyncWorkers(writes), AsyncVms(writes)
 
     async def get(self, name: str, *, at: str | None = None, consistency: str | None = None) -> Document | None:
         """Returns the `Document` with the name `collection/id`, or None. Its values are in its attribute `fields`.

@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from math import inf
 from time import monotonic
 from typing import Any, Generic, TypeVar, cast
@@ -89,6 +89,10 @@ class Driver(ABC):
     @abstractmethod
     async def handle(self, handler: Callable[[], Any], outcome: Flag[Any], stop: Flag[Any]) -> None:
         """Runs a function of the user to its end. With asyncio, `stop` cancels it, and a cancel sets `stop`."""
+
+    def branch(self, work: Work[T]) -> Flag[T]:
+        """Like `spawn`, for the user's code. It gets the context variables of the caller, such as its locks."""
+        return self.spawn(work)
 
     def interrupting(self, stop: Flag[Any]) -> AbstractContextManager[None]:
         """Like `until`, for the user's code. Nothing can interrupt a thread."""
@@ -197,6 +201,10 @@ class BlockingDriver(Driver):
 
     def spawn(self, work: Work[T], is_lasting: bool = False) -> Flag[T]:
         return in_thread(lambda: run(work()), is_lasting)
+
+    def branch(self, work: Work[T]) -> Flag[T]:
+        context = copy_context()
+        return in_thread(lambda: context.run(run, work()), is_lasting=True)
 
     async def handle(self, handler: Callable[[], Any], outcome: Flag[Any], stop: Flag[Any]) -> None:
         try:

@@ -1,4 +1,4 @@
-"""Tasks, workers and VMs. The results are the objects of the HTTP API, which `/openapi.json` describes."""
+"""Tasks, workers, capacity and VMs. The results are the objects of the HTTP API, which `/openapi.json` describes."""
 
 import socket
 from asyncio import Future
@@ -6,18 +6,21 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import suppress
 from math import inf
 from time import monotonic
-from typing import Any, Unpack
+from typing import Any, Unpack, cast
 
 from .arguments import checked
+from .claims import Claimant, Claiming
 from .errors import FolkmootError, Refused, TaskFailed, TimedOut, is_temporary
 from .leases import Lease
 from .locks import AsyncLock, LockOptions
 from .nodes import DECISION_TIME
+from .offline import Offline
 from .request import Request, segment
 from .resources import Object, Part, given, pages
 from .results import Results
 from .retry import WARNING_INTERVAL
 from .session import log
+from .tasks import AsyncTask
 from .writes import Writes
 
 
@@ -46,16 +49,16 @@ class AsyncTasks(_Resource):
 
     _PATH = "/v1/tasks"
 
-    def __init__(self, writes: Writes) -> None:
+    def __init__(self, writes: Writes, offline: Offline) -> None:
         super().__init__(writes)
-        self._results, self._warned = Results(writes.nodes), -inf
+        self._offline, self._results, self._warned = offline, Results(writes.nodes), -inf
 
     async def result(self, id: str, *, wait: float | None = None) -> Any:
         """Waits until the task is done, also through an outage, and returns its result.
 
         Raises `TaskFailed` if it has failed for good or is cancelled, and `TimedOut` after `wait` seconds. It also
         waits for an unknown id, because the task may be on its way to the node. It logs a warning if the task
-        cannot finish, for example because a prerequisite has failed.
+        cannot finish, for example because a prerequisite has failed, or because it fits no worker.
 
         Without a quorum, an offline task has a provisional outcome, which the other side of the partition may still
         overrule. This method returns it, and warns at most every 30 s. To tell for each task, call the method `wait`.
@@ -106,6 +109,21 @@ class AsyncTasks(_Resource):
         if isinstance(task.error, FolkmootError) and is_temporary(task.error) and not nodes.closed:
             return {"state": f"unknown: {task.error}"}
         return task.result()
+
+    async def claim(self, id: str, *, worker: str | None = None, lease: float = 30) -> AsyncTask:
+        """Claims this task, whereas a queue gives you its next one. You must renew its lease.
+
+        Raises `Refused` with the code `held` if another worker has the task, `no-room` if the worker has too little
+        free capacity, and `wrong-state` if the task is not ready, or does not fit the worker at all. Without a quorum,
+        it waits for one, unless this is an offline task.
+        """
+        return cast(AsyncTask, await (await self._claiming(id, worker, lease)).run())
+
+    @checked
+    async def _claiming(self, id: str, worker: str | None, lease: float) -> Claiming:
+        # A claim skips the write queue. The read waits for a push that is still queued.
+        task, claimant = await self.get(id), Claimant(self._writes, self._offline, worker, lease)
+        return Claiming(self._writes.nodes, lambda: claimant.by_id(task), None)
 
     async def cancel(self, id: str) -> Object:
         """Cancels a pending task at once. A worker that has the task learns of it at its next renewal."""
@@ -167,6 +185,28 @@ class AsyncWorkers(_Resource):
     async def assign(self, needs: Mapping[str, int], /, **options: Any) -> Object:
         """Lists the workers that have these resources free, the best first. It has `labels`, `by` and `limit`."""
         return dict(await self._ask("POST", "/v1/assign", {"needs": dict(needs), **options}))
+
+
+@checked
+class AsyncCapacity(_Resource):
+    """The limits of workers, and the reservations on them. docs/fleet/capacity.md has the rules."""
+
+    _PATH = "/v1/capacity"
+
+    async def set(self, worker: str, limits: Mapping[str, int]) -> Object:
+        """Replaces all limits of the worker, such as `{"cpus": 32}`. This needs a quorum."""
+        return await self._call("PUT", worker, body=dict(limits))
+
+    async def place(self, worker: str, thing: str, amounts: Mapping[str, int]) -> Object:
+        """Reserves capacity for a thing, until you release it. Raises `Refused` with the code `no-room` if it is full.
+
+        A task with `needs` and a VM take their capacity by themselves.
+        """
+        return await self._call("PUT", worker, f"/placements/{segment(thing, '/')}", dict(amounts))
+
+    async def release(self, worker: str, thing: str) -> Object:
+        """Ends a reservation. If `released` is `asked`, the capacity is free once another node has confirmed it."""
+        return await self._call("DELETE", worker, f"/placements/{segment(thing, '/')}")
 
 
 @checked

@@ -7,7 +7,7 @@ import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, W
 import type { BatchWrite, IncrOptions, PatchOptions, PatchStep, UnderLock } from "./documents.js";
 import { checkCondition, pack, pathOf, withUnit } from "./documents.js";
 import { OutcomeUnknown, Refused } from "./errors.js";
-import { Tasks, Vms, Workers } from "./fleet.js";
+import { Capacity, Tasks, Vms, Workers } from "./fleet.js";
 import { RELEASE_MS_MAX, endsWithin, unlessAborted } from "./holders.js";
 import { Lock } from "./locks.js";
 import { track } from "./marks.js";
@@ -16,10 +16,10 @@ import type { Answer, CallOptions, Platform, Request, RequestOptions } from "./n
 import { Nodes, request, segment, socketUrl } from "./nodes.js";
 import { Offline } from "./offline.js";
 import { checkNoMore, checkOptions, signalOf, splitSignal } from "./options.js";
+import { Queue } from "./queues.js";
 import { Conflicts, History, Knowledge, Schemas, checkCoverage, pages } from "./resources.js";
 import { type Backoff, Session } from "./retry.js";
 import { type Change, type Frame, changes, events } from "./subscription.js";
-import { Queue } from "./tasks.js";
 import { Updater } from "./updates.js";
 import { CLOSE_ADVICE, CLOSE_WAIT_MS, Writes } from "./writes.js";
 
@@ -88,6 +88,7 @@ export class Client {
   readonly schemas: Schemas = new Schemas(this);
   readonly tasks: Tasks;
   readonly workers: Workers;
+  readonly capacity: Capacity;
   readonly vms: Vms;
 
   constructor(options: ClientOptions = {}, platform = BROWSER) {
@@ -100,7 +101,8 @@ export class Client {
     this.#session = new Session(failoverWaitMs, options.staleReads ?? false);
     this.#writes = new Writes(this.#nodes, this.#session, queueMax);
     this.#offline = new Offline(this.#nodes, this.#writes.session);
-    this.tasks = new Tasks(this, this.#nodes, this.#session);
+    this.tasks = new Tasks(this, this.#session, this.#writes, this.#offline);
+    this.capacity = new Capacity(this, this.#nodes);
     this.workers = new Workers(this, this.#nodes);
     this.vms = new Vms(this, this.#nodes);
     platform.attach?.(this.#nodes.closing.signal);
@@ -312,7 +314,7 @@ export class Client {
 
   queue<P = unknown>(name: string, ...more: never[]): Queue<P> {
     checkNoMore("queue", more, "queue(name).work(handler, options)");
-    return new Queue<P>(this.#nodes, this.#writes, this.#offline, name);
+    return new Queue<P>(this, this.#writes, this.#offline, name);
   }
 
   cache<V = unknown>(tool: string, ...more: never[]): Cache<V> {

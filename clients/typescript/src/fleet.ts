@@ -1,16 +1,19 @@
-// Tasks, workers and VMs. The results are the objects of the HTTP API, which `/openapi.json` describes.
+// Tasks, workers, capacity and VMs. The results are the objects of the HTTP API, which `/openapi.json` describes.
 
+import { type ClaimOptions, Claimant, HOST, WORKER_DEFAULT } from "./claims.js";
 import type { Client } from "./client.js";
 import { FolkmootError, TaskFailed } from "./errors.js";
 import { WRITES_MAY_BE_MISSING } from "./handover.js";
 import { Lease } from "./leases.js";
 import { type Kind, Lock } from "./locks.js";
 import { type CallOptions, DECISION_MS, type Nodes, request, segment } from "./nodes.js";
+import type { Offline } from "./offline.js";
 import { checkNoMore, checkOptions, signalOf, splitSignal } from "./options.js";
 import { type ApiObject, pages } from "./resources.js";
 import { Results } from "./results.js";
 import { type Session, WARNING_INTERVAL_MS } from "./retry.js";
-import { HOST, WORKER_DEFAULT } from "./tasks.js";
+import type { Task } from "./tasks.js";
+import type { Writes } from "./writes.js";
 
 abstract class Resource {
   protected abstract path: string;
@@ -51,17 +54,21 @@ abstract class Resource {
 export class Tasks extends Resource {
   protected path = "/v1/tasks";
   #results: Results;
+  #writes: Writes;
+  #offline: Offline;
   #warnedMs = -Infinity;
 
-  constructor(client: Client, nodes: Nodes, session: Session) {
-    super(client, nodes);
-    this.#results = new Results(nodes, session);
+  constructor(client: Client, session: Session, writes: Writes, offline: Offline) {
+    super(client, offline.nodes);
+    this.#results = new Results(offline.nodes, session);
+    this.#writes = writes;
+    this.#offline = offline;
   }
 
   /**
    * Waits until the task is done, also through an outage, and returns its result.
    * It also waits for a task that has not reached the node, and so for a wrong id.
-   * It warns if the task cannot finish, for example because a prerequisite has failed.
+   * It warns if the task cannot finish, for example because a prerequisite has failed, or it fits no worker.
    * Rejects with `TaskFailed` if it has failed for good or is cancelled, and with the reason of `signal`.
    *
    * Without a quorum, an offline task has a provisional outcome, which the other side of the partition may still
@@ -88,6 +95,19 @@ export class Tasks extends Resource {
     const task = await this.#results.waitFor(id, signal);
     if (task.writes_may_be_missing) this.nodes.warn(`the task ${id}: ${WRITES_MAY_BE_MISSING}`);
     return task;
+  }
+
+  /**
+   * Claims this task, whereas a queue gives you its next one. You must renew its lease.
+   * Rejects with `Refused` and the code `held` if another worker has the task, `no-room` if the worker has too little
+   * free capacity, and `wrong-state` if the task is not ready, or does not fit the worker at all.
+   * Without a quorum, it waits for one, unless this is an offline task.
+   */
+  async claim<P = unknown>(id: string, options: ClaimOptions = {}): Promise<Task<P>> {
+    checkOptions("claim", options, ["worker", "leaseMs", "signal"]);
+    // A claim skips the write queue. The read waits for a push that is still queued.
+    const task = await this.get(id, { signal: options.signal });
+    return new Claimant<P>(this.#writes, this.#offline, options).byId(task, options.signal);
   }
 
   /** Cancels a pending task at once. A worker that has the task learns of it at its next renewal. */
@@ -159,6 +179,29 @@ export class Workers extends Resource {
   async assign(needs: Record<string, number>, options: ApiObject = {}): Promise<ApiObject> {
     const { signal, rest } = splitSignal("assign", options);
     return this.client.request("POST", "/v1/assign", { body: { ...rest, needs }, signal });
+  }
+}
+
+/** The limits of workers, and the reservations on them. docs/fleet/capacity.md has the rules. */
+export class Capacity extends Resource {
+  protected path = "/v1/capacity";
+
+  /** Replaces all limits of the worker, such as `{ cpus: 32 }`. This needs a quorum. */
+  async set(worker: string, limits: Record<string, number>, options?: CallOptions): Promise<ApiObject> {
+    return this.call("PUT", worker, "", signalOf("set", options), limits);
+  }
+
+  /**
+   * Reserves capacity for a thing, until you release it. Rejects with `Refused` and the code `no-room` if it is full.
+   * A task with `needs` and a VM take their capacity by themselves.
+   */
+  async place(worker: string, thing: string, amounts: Record<string, number>, options?: CallOptions) {
+    return this.call("PUT", worker, `/placements/${segment(thing)}`, signalOf("place", options), amounts);
+  }
+
+  /** Ends a reservation. If `released` is `asked`, the capacity is free once another node has confirmed it. */
+  async release(worker: string, thing: string, options?: CallOptions): Promise<ApiObject> {
+    return this.call("DELETE", worker, `/placements/${segment(thing)}`, signalOf("release", options));
   }
 }
 

@@ -117,7 +117,7 @@ export class Lease {
   }
 
   /** The time limit of a renewal does not count a suspend. So this method watches the clock meanwhile. */
-  private async watch(signal: AbortSignal): Promise<void> {
+  protected async watch(signal: AbortSignal): Promise<void> {
     while (!signal.aborted) {
       await sleepUntil(() => this.untilMs(STOP), signal);
       this.check(STOP);

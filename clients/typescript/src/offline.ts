@@ -87,7 +87,7 @@ export class Offline {
 export class Route {
   constructor(
     private offline: Offline,
-    private node: number | undefined,
+    public node: number | undefined,
     public isProvisional: boolean,
   ) {}
 

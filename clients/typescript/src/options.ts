@@ -8,7 +8,8 @@ const TYPES: [RegExp, string, (value: any) => boolean][] = [
   [/^(diff|upsert|retry|cancelled|replicate|dryRun|force)$/, "true or false", (it) => typeof it === "boolean"],
   [/^(holder|worker|where|prefix|sort|select|at|key|ifMatch|durability)$/, "a string", (it) => typeof it === "string"],
   [/^(protectWrites|offline)$/, "true or false", (it) => typeof it === "boolean"],
-  [/^(tags|runningTasks)$/, "an array", Array.isArray],
+  [/^(tags|runningTasks|otherQueues)$/, "an array", Array.isArray],
+  [/^concurrency$/, "a whole number, 1 or more", (it) => Number.isInteger(it) && it >= 1],
   [/^signal$/, "an AbortSignal", (it) => typeof it?.throwIfAborted === "function"],
   [/^onWarning$/, "a function", (it) => typeof it === "function"],
 ];
