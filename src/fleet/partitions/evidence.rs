@@ -13,7 +13,7 @@ use folkmoot_core::document::{Address, CellKey, CellRef, Document, Write};
 use folkmoot_core::engine::members::gate::LEVEL_OF_0_6;
 use folkmoot_core::engine::partition::{COLLECTION as REPORTS, FIELD};
 use folkmoot_core::engine::paxos::Lock;
-use folkmoot_core::engine::paxos::lock::{LEASE_MS_MAX, LockChange};
+use folkmoot_core::engine::paxos::lock::{DRIFT, LEASE_MS_MAX, LockChange};
 use folkmoot_core::engine::paxos::{QuorumReply, QuorumRequest};
 use folkmoot_core::engine::{Liveness, Now, Replica};
 use serde_json::{Map, json};
@@ -27,6 +27,8 @@ use crate::vms;
 
 /// The id of a record begins with this many bytes of the name of its task, VM or lock.
 const NAME_BYTES_KEPT: usize = 480;
+/// A request that is checked now may reach the engine this much later, and then take a lock over.
+const REQUEST_DELAY_US: u64 = 200_000;
 
 /// False if no partition can have harmed this task.
 pub fn is_remarkable(task: &Task) -> bool {
@@ -219,7 +221,8 @@ pub fn unrecorded_leases(replica: &Replica, now: Now, limit: usize) -> Vec<Strin
 pub async fn record_lost_lease<H: Host>(host: &H, name: &str) {
     let may_need_record = |replica: &Replica| {
         let now = host.now();
-        let Some(expired) = replica.consensus().lease_timers().expired(name, now.mono_us) else { return false };
+        let soon_us = now.mono_us + REQUEST_DELAY_US;
+        let Some(expired) = replica.consensus().lease_timers().expired(name, soon_us) else { return false };
         unused_address(replica, name, expired.token).is_some()
             && replica.membership().has_quorum()
             && may_be_partitioned(replica, None, now)
@@ -249,12 +252,14 @@ fn is_of_user(name: &str) -> bool {
 fn write_for_lease(replica: &Replica, name: &str, lock: &Lock, now: Now) -> Option<(Address, Write)> {
     let timers = replica.consensus().lease_timers();
     let held = lock.held.as_ref().filter(|held| !held.unclaimed)?;
-    if timers.expired(name, now.mono_us) != Some(held.as_expired(lock.token)) {
+    // The lease has run out a little before others may take it over.
+    let margin_us = held.lease_ms / DRIFT * 1_000;
+    if timers.expired(name, now.mono_us + margin_us) != Some(held.as_expired(lock.token)) {
         return None;
     }
     let address = unused_address(replica, name, lock.token)?;
     let node = lock.handover.holder_nodes.last().copied();
-    let until_ms = now.wall_ms.saturating_sub((now.mono_us - timers.takeable_us(name)?) / 1_000);
+    let until_ms = now.wall_ms.saturating_sub(now.mono_us.saturating_sub(timers.takeable_us(name)?) / 1_000);
     let record = Record {
         name: name.to_owned(),
         kinds: [FindingKind::LostLease].into(),
