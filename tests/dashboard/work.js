@@ -154,7 +154,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await see('read-only');
   await page.keyboard.press('e');
   await shows(row('Queues', 'builds'), 'Failed', ['1']);
-  await see('syntax error');
+  await see('error: syntax error');
   assert.deepEqual(await page.getByRole('button').allInnerTexts(), ['Log out', 'Find']);
 
   // The overview also counts a service whose instances are not on the first page of their list.
