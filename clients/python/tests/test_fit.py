@@ -117,11 +117,13 @@ def test_an_async_handler_is_cancelled_at_its_time_limit_and_the_task_is_retried
         async with AsyncClient(host.api) as client:
             id = await client.queue(name).push(None, timeout=1, needs=GPU, max_attempts=2, backoff=0)
             worker = asyncio.create_task(client.queue(name).work(lambda _: asyncio.Event().wait(), lease=LONG))
-            task = await client.tasks.wait(id)
+            await client.tasks.wait(id)
         await worker
-        return task
+        return id
 
-    assert ["time limit" in it["error"] for it in asyncio.run(main())["attempts"]] == [True, True]
+    # The entry of an attempt gets its error a moment after the voters have decided.
+    id = asyncio.run(main())
+    until(lambda: ["time limit" in it.get("error", "") for it in host.tasks.get(id)["attempts"]] == [True, True])
 
 
 def test_a_worker_takes_nothing_while_a_handler_ignores_its_stop(host, name):
@@ -146,6 +148,13 @@ def test_a_worker_takes_nothing_while_a_handler_ignores_its_stop(host, name):
             release.set()
         host.tasks.result(following)
     assert order == ["stubborn", "next"]
+
+
+def test_a_task_that_fits_no_worker_says_so(host, name):
+    id = host.queue(name).push(None, needs={"gpus": 4})
+    assert "gpus" in host.tasks.get(id)["unfit"]
+    with pytest.raises(folkmoot.TimedOut, match="gpus"):
+        host.tasks.result(id, wait=0)
 
 
 def test_a_queue_is_paused_resumed_and_cancelled(host, name):
