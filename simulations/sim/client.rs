@@ -114,6 +114,8 @@ impl Clients {
             Kind::Deposit => programs.deposits.act(world, home),
             Kind::Task => programs.tasks.act(world, home, client, transaction),
             Kind::Queue => programs.tasks.add_to_queue(world, home),
+            Kind::Fit => programs.tasks.add_with_needs(world, home),
+            Kind::Reserve => programs.tasks.fitting.start_or_stop_vm(world, home, &mut programs.tasks.workers),
             Kind::Reuse => programs.tasks.reuse_id(world, home),
             Kind::Fence => request = programs.fences.act(world, home, transaction),
             Kind::Place => programs.placements.act(world, home, transaction),

@@ -80,7 +80,7 @@
 //! | `network`, `disk`, `host`, `keys`, `rng` | the parts of a simulated world |
 //! | `inject`, `evictions`, `hostile` | faults; members that are evicted and come back; a hostile member |
 //! | [`workload`], `conflicting_writes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `deletion`, `fences` | clients |
-//! | `task_workers`, `queues` | the workers of tasks; a steady stream of tasks at several sites |
+//! | `task_workers`, `queues`, `fitting` | the workers of tasks; a steady stream of tasks; tasks that need resources |
 //! | `cache`, `metrics` | clients of the cache; workers that publish metrics, and get work by them |
 //! | `retention` | the upkeep of the nodes, and the clients whose data it removes |
 //! | `knowledge` | clients that share statements, and decide their conflicts |
@@ -125,6 +125,7 @@ mod expectations;
 pub mod expression;
 pub mod fault;
 mod fences;
+mod fitting;
 mod flows;
 #[doc(hidden)]
 pub mod fuzz;

@@ -125,6 +125,7 @@ probes! {
     TaskRenewedOffline, "a node renews the lease of a task without a quorum";
     TaskLeasedAfterHeal, "an attempt that went on without a quorum gets a lease from the voters";
     TaskIdReused, "a client creates a task with the id of another one";
+    PlacedBesideTasks, "a VM gets room on a host that runs tasks";
     ReportSaved, "a node saves the report of a worker without a quorum";
     LateSuccessCounted, "a success counts although its worker had lost the lease";
     SuccessOverruled, "a success is listed, but is not the result of its task";

@@ -84,6 +84,7 @@ impl Queues {
             let queue = if is_shared { QUEUE_DEFAULT.to_owned() } else { site_of(world, host) };
             let work_ms = if is_shared && self.rng.happens(0.25) { 8_000 } else { 300 };
             let shift = Shift {
+                pool: None,
                 client: if number == 1 && host % 2 == 0 { Client::Previous } else { Client::Current },
                 reach: if number == 0 { Reach::OwnNode } else { Reach::OwnSide },
                 wanted: Wanted::Next(queue, Duration::from_secs(1)),

@@ -9,6 +9,7 @@ use folkmoot_fleet::leases::LockError;
 use folkmoot_fleet::tasks::{Claim, Ended, Hold, Queue, Renewed, Task, TaskError, TaskState, Tasks};
 use serde_json::json;
 
+use super::fitting::{CPUS, Guests, check_capacity};
 use super::flows::SimHost;
 use super::oracle::attempts::Attempts;
 use super::oracle::fence::Resources;
@@ -72,6 +73,8 @@ pub(super) enum Fate {
 /// How a worker does one task.
 #[derive(Clone, Debug)]
 pub(super) struct Shift {
+    /// The registered worker in whose name it claims the task.
+    pub pool: Option<String>,
     pub client: Client,
     pub reach: Reach,
     pub wanted: Wanted,
@@ -129,6 +132,9 @@ struct Job {
     run: usize,
     task: String,
     hold: Hold,
+    cpus: u64,
+    /// The end of its lease, on the monotonic clocks.
+    expires: Duration,
     renews_us: u64,
     ends_us: u64,
     /// Once it has been sent, a report stays the same.
@@ -143,6 +149,7 @@ pub(super) struct Workers {
     pub resources: Resources,
     pub prerequisites: Prerequisites,
     pub attempts: Attempts,
+    pub guests: Guests,
 }
 
 impl Workers {
@@ -156,6 +163,13 @@ impl Workers {
 
     pub fn are_idle(&self) -> bool {
         self.all.is_empty()
+    }
+
+    /// The CPUs that the VM of a host uses, and the tasks that run there under a lease.
+    pub fn cpus_in_use(&self, world: &World, host: usize) -> u64 {
+        let jobs = self.all.range((host, 0)..(host + 1, 0)).filter_map(|(_, worker)| worker.job.as_ref());
+        let running = jobs.filter(|job| job.report.is_none() && job.expires > world.clock(host));
+        running.map(|job| job.cpus).chain(self.guests.get(&host).copied()).sum()
     }
 
     /// Does nothing if the worker is busy.
@@ -233,13 +247,14 @@ impl Workers {
         }
         worker.asked_us = Some(world.now_us);
         let (node, allows_provisional) = (worker.node, worker.allows_provisional());
+        let name = worker.shift.pool.clone().unwrap_or_else(|| format!("client-{}", id.1));
         let is_cut = worker.shift.reach != Reach::Anywhere && world.network.faults.is_cut(id.0, node);
         let is_served = world.hosts[node].process.is_some() && world.hosts[node].attack.is_none() && !is_cut;
         let timeout_us = if is_served { worker.shift.timeout.as_micros() as u64 } else { NEXT_US };
         let turn = self.wait(world, id, timeout_us);
         if is_served {
             world.begin_flow(node, None, move |host| async move {
-                let answer = serve(&host, &name(id), request, allows_provisional).await.unwrap_or_else(answer_of);
+                let answer = serve(&host, &name, request, allows_provisional).await.unwrap_or_else(answer_of);
                 host.report(move |programs, world| programs.tasks.workers.on_answer(world, id, turn, answer));
             });
         }
@@ -269,7 +284,9 @@ impl Workers {
                 let attempt_id = task.attempt_id.clone().filter(|_| worker.shift.client == Client::Current);
                 let hold = Hold { token: grant.token, attempt_id };
                 let ends_us = world.now_us + worker.shift.work.as_micros() as u64;
-                worker.job = Some(Job { run, task: task.id.clone(), hold, renews_us, ends_us, report: None });
+                let (cpus, expires) = (task.requires.needs.get(CPUS), grant.expires);
+                worker.job =
+                    Some(Job { run, task: task.id.clone(), hold, cpus, expires, renews_us, ends_us, report: None });
             }
             (Answer::Started, _) => worker.shift.starts = false,
             (Answer::Renewed(renewed), Some(job)) => {
@@ -278,7 +295,7 @@ impl Workers {
                 world.probes.reached_if(Probe::TaskRenewedOffline, renewed.provisional);
                 world.probes.reached_if(Probe::TaskLeasedAfterHeal, renewed.grant.token > job.hold.token);
                 worker.is_offline = renewed.provisional;
-                (job.hold.token, job.renews_us) = (renewed.grant.token, renews_us);
+                (job.hold.token, job.expires, job.renews_us) = (renewed.grant.token, renewed.grant.expires, renews_us);
             }
             (Answer::Ended(task), Some(job)) => {
                 self.attempts.on_acknowledged(world, node, job.run);
@@ -314,6 +331,8 @@ impl Workers {
                 return;
             }
         }
+        let verdict = check_capacity(id.0, self.cpus_in_use(world, id.0));
+        world.record_verdict(node, verdict);
         self.wait(world, id, pause_us);
     }
 }
@@ -332,10 +351,6 @@ impl Worker {
             Client::Previous => false,
         }
     }
-}
-
-fn name((_, number): WorkerId) -> String {
-    format!("client-{number}")
 }
 
 async fn serve(host: &SimHost, worker: &str, request: Request, allows_provisional: bool) -> Result<Answer, TaskError> {

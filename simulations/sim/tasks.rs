@@ -16,6 +16,7 @@ use serde_json::json;
 
 use super::deletion::delete;
 use super::driver::Driver;
+use super::fitting::{Fitting, check_nothing_taken, pool_of};
 use super::flows::SimHost;
 use super::oracle::tasks::{Uses, decided_task};
 use super::oracle::{Verdict, attempts, tasks, wrong};
@@ -44,6 +45,7 @@ pub struct Tasks {
     made: Vec<(TaskSpec, Uses)>,
     pub(super) workers: Workers,
     pub(super) queues: Queues,
+    pub(super) fitting: Fitting,
 }
 
 fn id(task: usize) -> String {
@@ -56,7 +58,13 @@ fn name(task: usize) -> String {
 
 impl Tasks {
     pub fn new(seed: u64) -> Self {
-        Self { rng: Rng::of(seed, "tasks"), made: Vec::new(), workers: Workers::new(seed), queues: Queues::new(seed) }
+        Self {
+            rng: Rng::of(seed, "tasks"),
+            made: Vec::new(),
+            workers: Workers::new(seed),
+            queues: Queues::new(seed),
+            fitting: Fitting::new(seed),
+        }
     }
 
     fn new_task(&mut self, world: &mut World, home: usize) -> Option<(Address, Write)> {
@@ -93,6 +101,17 @@ impl Tasks {
         self.queues.keep_working(world, &mut self.workers);
     }
 
+    /// Adds a task that must fit the capacity of a host.
+    pub(super) fn add_with_needs(&mut self, world: &mut World, home: usize) {
+        let task = self.made.len();
+        let spec = self.fitting.next_task(world, task as u64);
+        self.note_new(&spec);
+        create(world, home, task, spec);
+        self.fitting.keep_working(world, &mut self.workers);
+        let verdict = self.fitting.check_large_task(world, &self.workers);
+        world.record_verdict(home, verdict);
+    }
+
     /// Creates a task again that this node does not have. It may still exist on the other side of a partition.
     pub(super) fn reuse_id(&mut self, world: &mut World, home: usize) {
         let missing = Vec::from_iter((0..self.made.len()).filter(|task| !world.is_visible(home, &name(*task))));
@@ -115,6 +134,7 @@ impl Tasks {
         let fates =
             [(Fate::Succeeds, 12), (Fate::Fails { retry: rng.happens(0.8) }, 5), (Fate::GivesBack, 2), (Fate::Dies, 1)];
         Shift {
+            pool: None,
             client: rng
                 .weighted(&[(Client::Current, 4), (Client::Script, 1), (Client::Previous, 1)])
                 .unwrap_or(Client::Current),
@@ -212,6 +232,7 @@ impl Tasks {
             return;
         }
         let shift = Shift {
+            pool: (!self.made[task].0.needs.is_empty()).then(|| pool_of(home)),
             client: Client::Previous,
             reach: Reach::OwnNode,
             wanted: Wanted::Task(id(task)),
@@ -277,8 +298,10 @@ impl Simulation {
                 let tasks = Workflows::on(host.clone());
                 Vec::from_iter((0..made).filter_map(|task| tasks.get(&id(task)).ok()))
             };
-            let hosts = driver.world.stayers().into_iter();
-            (home, attempts::check_settled(&Vec::from_iter(hosts.filter_map(|host| driver.lend(host, None, shown)))))
+            let hosts = driver.world.stayers();
+            let all = Vec::from_iter(hosts.iter().filter_map(|host| driver.lend(*host, None, shown)));
+            let is_free = |host: &usize| driver.lend(*host, None, check_nothing_taken).unwrap_or(Ok(()));
+            (home, attempts::check_settled(&all).and_then(|()| hosts.iter().try_for_each(is_free)))
         });
         let Driver { world, programs, .. } = &mut self.driver;
         let verdict = verdict.and_then(|()| programs.tasks.workers.attempts.check_runs(world, home));

@@ -44,6 +44,8 @@ pub enum Kind {
     Fence,
     /// Writes a register in which the first writer wins.
     First,
+    /// Adds a task that needs CPUs, and lets each host ask for as many tasks as fit.
+    Fit,
     /// Turns a flag on or off.
     Flag,
     /// Writes the same few fields of the client's own document, over and over.
@@ -97,6 +99,8 @@ pub enum Kind {
     Reopen,
     /// Makes a numbered increment, or repeats one whose answer was lost.
     Repeat,
+    /// Reserves CPUs for a VM beside the tasks of `Fit`, or releases them.
+    Reserve,
     /// Creates a task with the id of one that the node has seen deleted, or has never seen.
     Reuse,
     /// Changes the schema of the collection that `Dispute` writes to.
@@ -336,7 +340,7 @@ impl WorkloadGenerator {
             Kind::Cache | Kind::Metric | Kind::Service | Kind::Instance => return transaction.asks = Some(kind),
             Kind::Key | Kind::Knowledge | Kind::Ttl | Kind::Worker => return transaction.asks = Some(kind),
             Kind::Deposit | Kind::Message | Kind::Model | Kind::Repeat => return transaction.asks = Some(kind),
-            Kind::Queue | Kind::Reuse => return transaction.asks = Some(kind),
+            Kind::Fit | Kind::Queue | Kind::Reserve | Kind::Reuse => return transaction.asks = Some(kind),
             Kind::Settle => return transaction.conflict_action = Some(ConflictAction::Settle),
             Kind::Reopen => return transaction.conflict_action = Some(ConflictAction::Reopen),
             Kind::Lock | Kind::Decide | Kind::Task | Kind::Place | Kind::Fence | Kind::Vm => {

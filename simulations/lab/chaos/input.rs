@@ -161,7 +161,7 @@ fn refused_writer(scenario: &Scenario, setting: &Setting) -> Option<Refusal> {
         | Lock | MapIncr | MapSet | MapUnset | Max | Min | Put | Remove | Set | Shape | Text | Unset => None,
         Advise | Cache | Deposit | Fence | Index | Merge | Message | Metric | Model | Place | Policy | Reopen
         | Repeat | Schema | Service | Instance | Settle | Task | Trace | Vm | Key | Knowledge | Tally | Ttl | Queue
-        | Reuse | Worker => {
+        | Fit | Reserve | Reuse | Worker => {
             let cause = only_simulated(&format!("`{kind}` in `mix`"), "only simulated clients make these writes");
             Some((format!("workload.mix.{kind}"), cause))
         }

@@ -31,7 +31,7 @@ pub struct Run {
     pub task: Task,
     /// The results of its prerequisites.
     inputs: Vec<Json>,
-    claimed_us: u64,
+    pub claimed_us: u64,
     /// Until this time on the monotonic clocks, the worker may rely on being the only holder.
     alone_until: Duration,
     /// What the worker has sent.

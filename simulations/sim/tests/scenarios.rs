@@ -257,7 +257,7 @@ fn a_partition_report_is_checked_against_the_planned_cut() {
 
 #[test]
 #[ignore = "slow: tries many seeds"]
-fn planted_bugs_of_reports_and_offline_tasks_are_found() {
+fn planted_bugs_of_reports_offline_tasks_and_their_resources_are_found() {
     let bugs = [
         ("reports-outlast-faults", Mutant::ReportDropped, "although the success of run"),
         ("reports-outlast-faults", Mutant::ReportDropped, "must count"),
@@ -269,6 +269,10 @@ fn planted_bugs_of_reports_and_offline_tasks_are_found() {
         ("sites-work-apart", Mutant::ProvisionalInput, "got the provisional result"),
         ("sites-work-apart", Mutant::InputLossUnflagged, "is not flagged"),
         ("restarts-repeat-no-task", Mutant::OfflineAtOnce, "was handed out twice"),
+        ("tasks-fit-their-hosts", Mutant::PicksNotCounted, "of its 8 CPUs"),
+        ("tasks-fit-their-hosts", Mutant::TasksNotCounted, "of its 8 CPUs"),
+        ("tasks-fit-their-hosts", Mutant::TaskRoomLeaks, "stay taken"),
+        ("large-tasks-get-their-turn", Mutant::RoomNotKept, "keep passing"),
     ];
     for (name, mutant, text) in bugs {
         search(name, mutant, 1..=32, |finding| finding.text.contains(text));
