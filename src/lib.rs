@@ -421,6 +421,7 @@ pub mod tasks {
     pub use folkmoot_base::requirements::Requirements;
     pub use folkmoot_base::task_state::TaskState;
     pub use folkmoot_base::tasks::{QueueChange, Retention, RetentionChange, Task, TaskSpec};
+    pub use folkmoot_contract::{QueueCancel, QueueCancelled, UnfinishedState};
     #[cfg(feature = "node")]
     pub use folkmoot_fleet::tasks::TaskFilter;
     pub use folkmoot_handles::{AttemptFailed, Claim, Queue, WorkOptions};

@@ -212,12 +212,23 @@ impl Attempt {
         winner
     }
 
+    /// True if the last decision about the task is a report of this attempt.
+    fn is_reported_in(&self, task: &Task) -> bool {
+        !self.provisional && !task.state.is_held() && self.token > 0 && task.ended_under == Some(self.token)
+    }
+
     /// Fills in what follows from the decided fields. A node can crash between a decision and its entry.
     fn compare_with(&mut self, task: &Task) {
         let is_latest = task.attempt_id.as_ref() == Some(&self.id);
         let is_result = is_latest && task.state == TaskState::Done;
         if is_result && self.outcome != Outcome::Done {
             self.outcome = Outcome::Done;
+        } else if self.outcome == Outcome::Running && is_latest && self.is_reported_in(task) {
+            (self.outcome, self.error) = match task.state {
+                TaskState::Cancelled => (Outcome::Cancelled, None),
+                _ if task.attempt < self.number => (Outcome::GivenBack, None),
+                _ => (Outcome::Failed, task.error.clone()),
+            };
         } else if !self.outcome.is_report() && !self.provisional {
             self.outcome = if is_latest && task.state.is_held() { Outcome::Running } else { Outcome::Lost };
             self.ended_ms = self.ended_ms.filter(|_| self.outcome == Outcome::Lost);
@@ -291,6 +302,18 @@ mod tests {
         let earlier = json!({ "a.running": { "worker": "ash", "number": 1 } });
         assert_eq!(outcomes("claimed", earlier), [("ash".into(), Outcome::Lost), ("oak".into(), Outcome::Running)]);
         assert_eq!(outcomes("done", json!({})), [("oak".into(), Outcome::Done)]);
+    }
+
+    #[test]
+    fn a_report_whose_entry_has_not_arrived_does_not_look_like_a_lost_worker() {
+        let shown = |attempt: u32, ended_under: u64| {
+            let fields =
+                json!({ "attempt_id": "a", "attempt": attempt, "ended_under": ended_under, "error": "no disk" });
+            let attempt = attempts(fields, json!({ "a.running": { "number": 1, "token": 4 } })).remove(0);
+            (attempt.outcome, attempt.error)
+        };
+        assert_eq!(shown(1, 4), (Outcome::Failed, Some("no disk".into())));
+        assert_eq!([shown(0, 4), shown(1, 3)], [(Outcome::GivenBack, None), (Outcome::Lost, None)]);
     }
 
     #[test]

@@ -47,6 +47,7 @@ mod nearest;
 mod overview;
 mod partition;
 mod policy;
+mod queues;
 mod read;
 mod replica;
 mod resend;

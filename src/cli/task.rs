@@ -9,14 +9,19 @@ use folkmoot_contract::{
     TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskHold, TaskProgress, TaskResult,
 };
 use folkmoot_core::clock::Millis;
-use folkmoot_fleet::tasks::{Blocker, QueueChange, Retention, Task, TaskSpec, TaskState};
+use folkmoot_fleet::tasks::{Blocker, QueueChange, Requirements, Retention, Task, TaskSpec, TaskState};
+use folkmoot_fleet::workers::Selector;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, brief, many};
+use jiff::Timestamp;
 
 use crate::attempt::{self, AttemptArgs};
+use crate::config::host_name;
 use crate::lock::warn_of_writes;
-use crate::shared_args::{ClaimArgs, Id, IdempotencyKeyArg, RemoteArgs, describe_id};
-use crate::{input, job, shared_args};
+use crate::queues::{CancelArgs, QueueList};
+use crate::shared_args::{ClaimArgs, IdempotencyKeyArg, RemoteArgs, describe_id};
+use crate::worker::ResourceArgs;
+use crate::{input, job, queues, shared_args};
 
 /// The description of a new task.
 #[derive(Debug, Args)]
@@ -33,9 +38,20 @@ pub struct TaskSpecArgs {
     /// The pause before the second attempt. The pause doubles with each further attempt
     #[arg(long, value_name = "DURATION", default_value = "1s")]
     backoff: Millis,
-    /// The delay before a worker can claim the new task
+    /// The delay before a worker can claim the new task, at most 366d
     #[arg(long, value_name = "DURATION", default_value = "0s")]
     delay: Millis,
+    /// The time limit of each attempt. An attempt that takes longer is stopped, and has failed
+    #[arg(long, value_name = "DURATION")]
+    timeout: Option<Millis>,
+    #[command(flatten)]
+    needs: ResourceArgs,
+    /// Only a worker with these labels can take the task
+    #[arg(long, value_name = "NAME=VALUE,…")]
+    labels: Option<Selector>,
+    /// Only this worker can take the task. The name of a host also stands for the workers on it
+    #[arg(long)]
+    worker: Option<String>,
     /// Tasks that must be done first, separated by commas. The worker gets their results
     #[arg(long, value_name = "IDS", value_delimiter = ',')]
     after: Vec<String>,
@@ -49,20 +65,20 @@ pub struct TaskSpecArgs {
 }
 
 impl TaskSpecArgs {
-    fn of(self, queue: String) -> Result<TaskSpec, Error> {
-        let Self { payload, priority, max_attempts, backoff, delay, after, offline, no_offline } = self;
-        let offline = (offline || no_offline).then_some(offline);
-        let payload = input::value(&payload)?;
+    fn of(self, queue: String, output: Output) -> Result<TaskSpec, Error> {
         Ok(TaskSpec {
             queue,
-            payload,
-            priority,
-            max_attempts,
-            backoff_ms: backoff.0,
-            delay_ms: delay.0,
-            after,
-            offline,
-            ..TaskSpec::default()
+            payload: input::value(&self.payload)?,
+            priority: self.priority,
+            max_attempts: self.max_attempts,
+            backoff_ms: self.backoff.0,
+            delay_ms: self.delay.0,
+            after: self.after,
+            offline: (self.offline || self.no_offline).then_some(self.offline),
+            needs: self.needs.named(output),
+            labels: self.labels.unwrap_or_default(),
+            worker: self.worker,
+            timeout_ms: self.timeout.map(|limit| limit.0),
         })
     }
 }
@@ -75,6 +91,8 @@ Examples:
   folkmoot task create t1 --queue mail                # with an id that you choose
   folkmoot task create t2 --after t1                  # blocked until t1 is done
   folkmoot task create t3 --offline                   # goes on in a partition
+  folkmoot task create t4 --cpus 4 --resource gpus=1  # waits for a worker that has room for it
+  folkmoot task create t5 --delay 2d --timeout 10m
   folkmoot task claim t1 --worker ash --lease 30s     # prints the token; exit code 6: it is taken
   folkmoot task claim --queue mail --worker ash       # prints the id, the token and the payload
   folkmoot task progress t1 --token 5                 # the task is running
@@ -84,6 +102,7 @@ Examples:
   folkmoot task fail t1 --token 5 --error 'no route'  # it is tried again if attempts are left
   folkmoot task give-back t1 --token 5
   folkmoot task cancel t1
+  folkmoot task cancel --queue mail 'night-*'         # many at once; it asks first
   folkmoot task ls --queue mail --state failed        # the tasks that failed permanently
   folkmoot task retry t1
   folkmoot task retry --queue mail                    # retries all its failed tasks
@@ -109,16 +128,18 @@ pub enum TaskCommand {
     /// Claim a task for a worker, or the next task of a queue, and print the token
     ///
     /// With --queue, it prints the task's id, the token and the payload. If the queue has no task to hand out, or the
-    /// worker is drained, it prints nothing and exits with 4.
+    /// worker is drained, it prints nothing and exits with 4. Unless the worker is registered, it shares the capacity
+    /// and the labels of this host.
     ///
     /// After 10 s without a quorum, the node hands out offline tasks by itself, with the token 0.
     Claim {
         /// The task's id
         #[arg(required_unless_present = "queue", conflicts_with_all = ["queue", "wait"])]
         id: Option<String>,
-        /// Claim the next task of this queue: the oldest of those with the highest priority
-        #[arg(long)]
-        queue: Option<String>,
+        /// Claim the next task of these queues, separated by commas: of those that fit the worker, the oldest with the
+        /// highest priority
+        #[arg(long, value_name = "QUEUES")]
+        queue: Option<QueueList>,
         #[command(flatten)]
         claim: ClaimArgs,
         /// The maximum time to wait for a task of the queue
@@ -169,8 +190,8 @@ pub enum TaskCommand {
         #[arg(long)]
         cancelled: bool,
     },
-    /// Cancel a task. If a worker has claimed the task, the worker is asked to stop
-    Cancel(Id),
+    /// Cancel a task, or many tasks of a queue. A worker that has one is asked to stop
+    Cancel(CancelArgs),
     /// Put a failed or cancelled task back into its queue, or all failed tasks of a queue
     Retry {
         /// The task's id
@@ -220,25 +241,13 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
     let tasks = client.tasks();
     let tell = |task: Task| output.either(&task, || format!("task {} is {}", task.id, state(&task)));
     match command {
-        TaskCommand::Create { id: None, queue, spec, key } => push(client, queue, spec, key, output).await,
-        TaskCommand::Create { id: Some(id), queue, spec, key } => {
-            let client = client.with_idempotency_key(key.idempotency_key);
-            output.either(&client.tasks().create(&id, &spec.of(queue)?).await?, || format!("created task {id}"))
+        TaskCommand::Create { id, queue, spec, key } => {
+            create(&client.with_idempotency_key(key.idempotency_key), id, &spec.of(queue, output)?, output).await
         }
-        TaskCommand::Claim { id: None, queue, claim, wait } => {
-            claim_next(&client, queue.unwrap_or_default(), claim, wait, output).await
+        TaskCommand::Claim { queue: Some(list), claim, wait, .. } => {
+            claim_next(&client, &list, claim, wait, output).await
         }
-        TaskCommand::Claim { id: Some(id), claim: ClaimArgs { worker, lease }, .. } => {
-            let request = TaskClaimRequest { worker, lease_ms: lease.0, host: None };
-            let claim = tasks.claim(&id, &request).await.inspect_err(|error| {
-                if error.status() == Some(404) && !output.json {
-                    output.say(format!("for the next task of a queue, run `folkmoot task claim --queue {id}`"));
-                }
-            })?;
-            warn_of_claim(&claim, output);
-            output.say(format!("{} has task {id} for {lease}, with this token", request.worker));
-            output.either(&claim, || claim.token.to_string())
-        }
+        TaskCommand::Claim { id, claim, .. } => claim_by_id(&client, &id.unwrap_or_default(), claim, output).await,
         TaskCommand::Renew(held) => renew(&client, held, output).await,
         TaskCommand::Progress { id, progress: None, token, attempt_id } => {
             let (id, hold) = AttemptArgs { id, token, attempt_id }.into_parts();
@@ -262,13 +271,7 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
             let (id, TaskHold { token, attempt_id }) = held.into_parts();
             reported(&tasks.give_back(&id, &TaskGivenBack { token, attempt_id, cancelled }).await?, output)
         }
-        TaskCommand::Cancel(Id { id }) => output.answer(tasks.cancel(&id).await?, |task| match task.state {
-            TaskState::Cancelled => format!("task {id} is cancelled"),
-            TaskState::Pending => {
-                format!("task {id} is no longer handed out; it is cancelled as soon as a quorum is reached")
-            }
-            state => format!("task {id} is {state}; it is cancelled when its worker learns of it"),
-        }),
+        TaskCommand::Cancel(args) => queues::cancel(&client, args, output).await,
         TaskCommand::Retry { id: Some(id), .. } => tell(tasks.retry(&id).await?),
         TaskCommand::Retry { id: None, queue } => {
             retry_failed(client.queues(), &queue.unwrap_or_default(), output).await
@@ -282,7 +285,7 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
         TaskCommand::Show { id, wait: None } => show(&tasks.get(&id).await?, output),
         TaskCommand::Ls { queue, state } => {
             let page = async |after| tasks.list(queue.clone(), state.clone(), after).await;
-            let table = Table::new(["ID", "QUEUE", "STATE", "ATTEMPT", "WORKER", "ERROR", "NOTE"]).wrap(&[5]);
+            let table = Table::new(["ID", "QUEUE", "STATE", "ATTEMPT", "WORKER", "ERROR", "NOTE"]).wrap(&[5, 6]);
             output.list(table.if_empty("no tasks"), page, |task| !task.stale.is_empty(), cells).await
         }
     }
@@ -348,7 +351,14 @@ fn provisional_note(task: &Task) -> Option<&'static str> {
 fn show(task: &Task, output: Output) -> Result<(), Error> {
     output.pretty(task)?;
     attempt::explain(task, output);
+    warn_if_unfit(task, output);
     Ok(())
+}
+
+fn warn_if_unfit(task: &Task, output: Output) {
+    if let Some(reason) = &task.unfit {
+        output.say(format!("warning: task {} waits, because {reason}", task.id));
+    }
 }
 
 async fn finished(client: &Client, id: &str, wait: Millis, output: Output) -> Result<Task, Error> {
@@ -408,12 +418,36 @@ fn cells(task: &Task) -> [String; 7] {
     let state = task.state.name();
     let attempt = format!("{}/{}", task.attempt, task.max_attempts);
     let [worker, error] = [&task.worker, &task.error].map(|text| text.as_deref().unwrap_or_default());
-    let note = match task.blocked_by.as_slice() {
-        _ if task.cancel && !task.state.is_finished() => "being cancelled".to_owned(),
-        [] => provisional_note(task).unwrap_or(shared_args::lease(task.lease)).to_owned(),
-        blockers => format!("blocked by {}", Blocker::summary(blockers)),
-    };
+    let notes = [condition(task), requirements(&task.requires)];
+    let note = Vec::from_iter(notes.into_iter().filter(|note| !note.is_empty())).join("; ");
     [&task.id, &task.queue, state, &attempt, worker, &brief(error), &note].map(str::to_owned)
+}
+
+/// Says what the state of a task does not tell. It is empty for most tasks.
+fn condition(task: &Task) -> String {
+    if task.cancel && !task.state.is_finished() {
+        return "being cancelled".to_owned();
+    }
+    if let Some(reason) = &task.unfit {
+        return format!("unfit: {reason}");
+    }
+    if !task.blocked_by.is_empty() {
+        return format!("blocked by {}", Blocker::summary(&task.blocked_by));
+    }
+    let is_delayed = task.state == TaskState::Pending && task.attempt == 0 && task.not_before_ms > task.created_ms;
+    let due = Timestamp::from_second((task.not_before_ms / 1_000).cast_signed()).ok();
+    match due.filter(|due| is_delayed && *due > Timestamp::now()) {
+        Some(due) => format!("due at {due}"),
+        None => provisional_note(task).unwrap_or(shared_args::lease(task.lease)).to_owned(),
+    }
+}
+
+/// Formats what a task requires, as in `needs cpus=4, zone=eu, worker ash`.
+fn requirements(Requirements { needs, labels, worker }: &Requirements) -> String {
+    let needs = needs.0.iter().map(|(resource, amount)| format!("{resource}={amount}"));
+    let labels = labels.0.iter().map(|(label, value)| format!("{label}={value}"));
+    let all = Vec::from_iter(needs.chain(labels).chain(worker.iter().map(|name| format!("worker {name}"))));
+    if all.is_empty() { String::new() } else { format!("needs {}", all.join(", ")) }
 }
 
 /// The line that `queue work` prints when an attempt has ended.
@@ -431,18 +465,31 @@ pub(super) fn line(task: &Task) -> String {
 #[command(after_long_help = "\
 Examples:
   folkmoot queue work mail -- ./send.sh  # runs the command for each task
+  folkmoot queue pause mail              # until `folkmoot queue resume mail`
   folkmoot queue ls
   folkmoot queue ls mail
   folkmoot queue set mail --retention 1h --failed-retention 30d
   folkmoot queue set west --offline on   # its new tasks go on in a partition
 
-To add, claim and retry the tasks of a queue, see `folkmoot task --help`.")]
+To add, claim, cancel and retry the tasks of a queue, see `folkmoot task --help`.")]
 pub enum QueueCommand {
     Work(job::WorkArgs),
     /// List the queues, with their tasks and their settings
     Ls {
         /// Show only how many tasks of this queue are in each state
         queue: Option<String>,
+    },
+    /// Stop handing out the tasks of a queue
+    ///
+    /// Running tasks go on, and new tasks can be added. In a partition, the other side learns of it after the heal.
+    Pause {
+        /// The names of the queues, separated by commas
+        queues: QueueList,
+    },
+    /// Hand out the tasks of a paused queue again
+    Resume {
+        /// The names of the queues, separated by commas
+        queues: QueueList,
     },
     /// Set how long a queue keeps finished tasks, and whether its tasks go on without a quorum
     ///
@@ -477,6 +524,8 @@ pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output
     let queues = client.queues();
     match command {
         QueueCommand::Work(args) => job::work(args, &api, &client, output).await,
+        QueueCommand::Pause { queues: list } => queues::set_paused(&client, &list, true, output).await,
+        QueueCommand::Resume { queues: list } => queues::set_paused(&client, &list, false, output).await,
         QueueCommand::Ls { queue: Some(id) } => output.answer(queues.get(&id).await?, |queue| {
             format!("{}{}", counts(queue), if queue.offline { "; new tasks are offline tasks" } else { "" })
         }),
@@ -508,41 +557,72 @@ pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output
     }
 }
 
-async fn push(
-    client: Client,
-    queue: String,
-    spec: TaskSpecArgs,
-    key: IdempotencyKeyArg,
-    output: Output,
-) -> Result<(), Error> {
-    let client = client.with_idempotency_key(key.idempotency_key);
-    output.answer(client.queues().push(&queue, &spec.of(queue.clone())?).await?, |pushed| pushed.id.clone())
+async fn create(client: &Client, id: Option<String>, spec: &TaskSpec, output: Output) -> Result<(), Error> {
+    let id = match id {
+        Some(id) => {
+            output.either(&client.tasks().create(&id, spec).await?, || format!("created task {id}"))?;
+            id
+        }
+        None => {
+            let pushed = client.queues().push(&spec.queue, spec).await?;
+            output.either(&pushed, || pushed.id.clone())?;
+            pushed.id
+        }
+    };
+    if !spec.requirements().is_empty()
+        && let Ok(task) = client.clone().with_idempotency_key(None).tasks().get(&id).await
+    {
+        warn_if_unfit(&task, output);
+    }
+    Ok(())
+}
+
+async fn claim_by_id(client: &Client, id: &str, claim: ClaimArgs, output: Output) -> Result<(), Error> {
+    let ClaimArgs { worker, lease } = claim;
+    // A node of 0.5 refuses `host` here, and none of its tasks has requirements.
+    let host = client.tasks().get(id).await.is_ok_and(|task| !task.requires.is_empty()).then(host_name);
+    let request = TaskClaimRequest { worker, lease_ms: lease.0, host };
+    let claim = client.tasks().claim(id, &request).await.inspect_err(|error| {
+        if error.status() == Some(404) && !output.json {
+            output.say(format!("for the next task of a queue, run `folkmoot task claim --queue {id}`"));
+        }
+    })?;
+    warn_of_claim(&claim, output);
+    output.say(format!("{} has task {id} for {lease}, with this token", request.worker));
+    output.either(&claim, || claim.token.to_string())
 }
 
 async fn claim_next(
     client: &Client,
-    queue: String,
+    list: &QueueList,
     claim: ClaimArgs,
     wait: Millis,
     output: Output,
 ) -> Result<(), Error> {
+    list.check_is_unambiguous(&client.failover()).await?;
     let ClaimArgs { worker, lease } = claim;
-    let request = QueueClaimRequest { worker, lease_ms: lease.0, wait_ms: 0, host: None, other_queues: Vec::new() };
+    let other_queues = list.others.clone();
+    let request = QueueClaimRequest { worker, lease_ms: lease.0, wait_ms: 0, host: Some(host_name()), other_queues };
     let end = crate::wait::deadline(wait);
-    let ask =
-        async |wait_ms| match client.queues().claim(&queue, &QueueClaimRequest { wait_ms, ..request.clone() }).await {
-            // The quorum has only just gone. A task that was claimed anyway returns after its lease, and holds up no other.
-            Err(error) if error.kind() == Some(ProblemKind::Undecided) && !end.has_passed() => {
-                Ok(QueueClaim::Nothing { task: (), drained: None })
-            }
-            answer => answer,
-        };
+    let ask = async |wait_ms| match client
+        .queues()
+        .claim(&list.first, &QueueClaimRequest { wait_ms, ..request.clone() })
+        .await
+    {
+        // The quorum has only just gone. A task that was claimed anyway returns after its lease, and holds up no other.
+        Err(error) if error.kind() == Some(ProblemKind::Undecided) && !end.has_passed() => {
+            Ok(QueueClaim::Nothing { task: (), drained: None })
+        }
+        answer => answer,
+    };
     let is_final = |answer: &QueueClaim| !matches!(answer, QueueClaim::Nothing { drained: None, .. });
     let claim = match crate::wait::in_rounds(end, output, ask, is_final).await? {
         QueueClaim::Claimed(claim) => claim,
-        QueueClaim::Nothing { drained, .. } => {
-            let reason = drained.unwrap_or_else(|| format!("queue {queue} has no task to hand out"));
-            return Err(Error::Nothing(reason));
+        QueueClaim::Nothing { drained: Some(reason), .. } => return Err(Error::Nothing(reason)),
+        QueueClaim::Nothing { .. } => {
+            let mut reasons = vec![format!("{list} has no task to hand out")];
+            reasons.extend(list.pauses(&client.failover()).await);
+            return Err(Error::Nothing(reasons.join(": ")));
         }
     };
     warn_of_claim(&claim, output);
@@ -551,7 +631,7 @@ async fn claim_next(
 
 /// Goes through the ids once. So a task that fails again meanwhile is not retried twice.
 async fn retry_failed(queues: QueueClient<'_>, queue: &str, output: Output) -> Result<(), Error> {
-    if queues.get(queue).await?.tasks.values().all(|count| *count == 0) {
+    if !queues::has_tasks(&queues.get(queue).await?) {
         return Err(Error::Nothing(format!("queue {queue} has no tasks: `folkmoot queue ls` lists the queues")));
     }
     let mut total = queues.retry_failed(queue, None).await?;
@@ -632,5 +712,6 @@ fn counts(queue: &QueueView) -> String {
         _ => format!("{count} {state}"),
     };
     let some: Vec<String> = some.into_iter().map(describe).collect();
-    if some.is_empty() { "no task".to_owned() } else { some.join(", ") }
+    let counts = if some.is_empty() { "no task".to_owned() } else { some.join(", ") };
+    if queue.paused { format!("paused: {counts}") } else { counts }
 }

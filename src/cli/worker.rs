@@ -142,7 +142,7 @@ pub struct ResourceArgs {
 }
 
 impl ResourceArgs {
-    fn named(self, output: Output) -> Resources {
+    pub fn named(self, output: Output) -> Resources {
         warn_of_misspelling(&self.resources, output);
         let own = [("cpus", self.cpus), ("memory_mb", self.memory_mb)];
         let own = own.into_iter().filter_map(|(name, amount)| Some((name.to_owned(), amount?)));
@@ -197,7 +197,17 @@ pub async fn worker(RemoteArgs { api, command }: RemoteArgs<WorkerCommand>, outp
         WorkerCommand::Update { spec, metrics } => {
             let (id, spec) = spec.spec(output);
             if metrics.is_empty() {
-                return tell(workers.update(&id, &spec).await?, &id, "is updated");
+                let amounts =
+                    spec.capacity.iter().flat_map(|it| &it.0).map(|(name, amount)| format!(" {name}={amount}"));
+                let whole = spec
+                    .capacity
+                    .as_ref()
+                    .map(|_| format!(". Its whole capacity is now{}", String::from_iter(amounts)));
+                return tell(
+                    workers.update(&id, &spec).await?,
+                    &id,
+                    &format!("is updated{}", whole.unwrap_or_default()),
+                );
             }
             if spec.capacity.is_some() || !spec.labels.is_empty() {
                 workers.update(&id, &spec).await?;

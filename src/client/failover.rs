@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use folkmoot_contract::WAIT_MS_MAX;
 use folkmoot_contract::base::session::SessionToken;
 use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_contract::{QueueClaim, QueueClaimRequest, WAIT_MS_MAX};
 
 use super::retry::{locked, merged};
 use super::rotation::{PROBE_TIMEOUT, Rotation, Verdict};
@@ -159,6 +159,41 @@ impl Failover {
         F: Future<Output = Result<T, Error>>,
     {
         self.client.or_provisional(route, |client| ask(client.with_clock(self.clock(client.node())))).await
+    }
+
+    /// Claims the next task of a queue, and also returns the [address](Client::api) of the node that has answered. The
+    /// future of `stop` ends the wait for a task.
+    pub async fn claim_from<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        queue: &str,
+        request: &QueueClaimRequest,
+        stop: impl Fn() -> F,
+    ) -> Result<(QueueClaim, String), Error> {
+        let ask = |client: Client, wait_ms: u64| {
+            let (request, stop) = (QueueClaimRequest { wait_ms, ..request.clone() }, stop());
+            async move {
+                let claimed = client.queues().claim_unless(queue, &request, stop).await?;
+                Ok::<_, Error>((claimed, client.api().to_owned()))
+            }
+        };
+        let is_withheld = |claimed: &QueueClaim| matches!(claimed, QueueClaim::Nothing { drained: Some(_), .. });
+        let route = Route::within(Duration::from_millis(request.wait_ms) + DECISION_TIME);
+        let first = self.or_provisional(route, |client| ask(client, request.wait_ms)).await?;
+        if !is_withheld(&first.0) {
+            return Ok(first);
+        }
+        // Only the node of the worker's host hands out tasks with needs, and that may be any of the others.
+        let asked = self.node_at(&first.1);
+        for node in 0..self.client.rotation.len() {
+            if node != asked
+                && let Ok(answer) = self.client.attempt(node, DECISION_TIME, ask(self.client.at(node), 0)).await
+                && !is_withheld(&answer.0)
+            {
+                self.client.rotation.choose(node);
+                return Ok(answer);
+            }
+        }
+        Ok(first)
     }
 
     /// Like [`Failover::each`], for a request that a node answers without waiting, while the caller has a deadline.

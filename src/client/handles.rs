@@ -8,8 +8,8 @@ use std::time::Duration;
 use folkmoot_contract::base::edit::Edit;
 use folkmoot_contract::base::error::{Error, ErrorKind};
 use folkmoot_contract::base::task_state::TaskState;
-use folkmoot_contract::base::tasks::TaskSpec;
-use folkmoot_contract::{CollectionSchema, Durability, Listing, Receipt, Search};
+use folkmoot_contract::base::tasks::{QueueChange, TaskSpec};
+use folkmoot_contract::{CollectionSchema, Durability, Listing, QueueCancel, QueueCancelled, Receipt, Search};
 use folkmoot_handles::backend::{
     self, Backend, Fields, Grant, Indivisible, NextTask, PlanUpdate, Reply, SearchPage, Stored, Write,
 };
@@ -311,14 +311,30 @@ impl Backend for Remote {
         })
     }
 
+    fn set_queue<'a>(&'a self, queue: &'a str, change: QueueChange) -> Reply<'a, ()> {
+        Box::pin(async move {
+            let path = format!("/v1/queues/{}", segment(queue)?);
+            self.session().write(Method::PATCH, &path, Some(Body::json(json!(change))))?.await?;
+            Ok(())
+        })
+    }
+
+    fn cancel_tasks<'a>(&'a self, queue: &'a str, request: &'a QueueCancel) -> Reply<'a, QueueCancelled> {
+        Box::pin(async move {
+            let path = format!("/v1/queues/{}/cancel", segment(queue)?);
+            Ok(parse(&self.session().request(Method::POST, &path, Some(Body::json(json!(request)))).await?)?)
+        })
+    }
+
     fn claim<'a>(
         &'a self,
         queue: &'a str,
+        others: &'a [String],
         options: &'a WorkOptions,
         wait: Duration,
         caller: Caller,
     ) -> Reply<'a, NextTask> {
-        Box::pin(async move { Ok(self.leases().claim(queue, options, wait, caller).await?) })
+        Box::pin(async move { Ok(self.leases().claim(queue, others, options, wait, caller).await?) })
     }
 }
 

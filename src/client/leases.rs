@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
 use super::address::segment;
-use super::{Client, DECISION_TIME, Deadline, Error, Failover, HeldTask, Holding, Leased, Route};
+use super::{Client, DECISION_TIME, Deadline, Error, Failover, HeldTask, Holding, Leased};
 
 impl Failover {
     pub(super) async fn acquire(&self, name: &str, options: &LockOptions, caller: Caller) -> Result<Grant, Error> {
@@ -62,24 +62,20 @@ impl Failover {
     pub(super) async fn claim(
         &self,
         queue: &str,
+        others: &[String],
         options: &WorkOptions,
         wait: Duration,
         caller: Caller,
     ) -> Result<NextTask, Error> {
         let request = &QueueClaimRequest {
-            other_queues: Vec::new(),
+            other_queues: others.to_vec(),
             worker: options.worker.clone(),
             lease_ms: options.lease.as_millis() as u64,
             wait_ms: wait.as_millis() as u64,
             host: options.host.clone(),
         };
-        let caller = &caller;
         let asked = boot_time();
-        let ask = |client: Client| async move {
-            let claimed = client.queues().claim_unless(queue, request, caller.clone().left()).await?;
-            Ok((claimed, client.api().to_owned()))
-        };
-        let (claim, api) = match self.or_provisional(Route::within(wait + DECISION_TIME), ask).await? {
+        let (claim, api) = match self.claim_from(queue, request, move || caller.clone().left()).await? {
             (QueueClaim::Claimed(claim), api) => (*claim, api),
             (QueueClaim::Nothing { drained, .. }, _) => return Ok(drained.map_or(NextTask::Nothing, NextTask::Drained)),
         };

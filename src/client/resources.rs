@@ -224,7 +224,7 @@ resources! {
     QueueClient = #[doc(hidden)] queues {
         /// Adds a task to a queue.
         push[queue](spec: &TaskSpec) -> TaskPushed = POST "/v1/queues/{queue}" spec;
-        /// Sets how long a queue keeps finished tasks, and whether its new tasks are offline tasks.
+        /// Sets how long a queue keeps finished tasks, whether its new tasks are offline, and whether it is paused.
         set[queue](change: &QueueChange) -> Receipt = PATCH "/v1/queues/{queue}" change;
         /// Retries a page of the failed tasks of a queue. The page starts after the given id.
         retry_failed[queue](after: Option<String>) -> QueueRetried
@@ -232,6 +232,10 @@ resources! {
         /// Deletes a page of the failed tasks of a queue. The page starts after the given id.
         discard_failed[queue](after: Option<String>) -> QueueDiscarded
             = POST "/v1/queues/{queue}/discard" QueueRetry { after };
+        /// Cancels a page of the unfinished tasks of a queue.
+        cancel[queue](request: &QueueCancel) -> QueueCancelled = POST "/v1/queues/{queue}/cancel" request;
+        /// Counts the tasks of a queue, and says whether they are out of the reach of a worker.
+        get_for[queue](worker: &str) -> QueueView = GET "/v1/queues/{queue}" json!({ "worker": worker });
         /// Counts the tasks of a queue.
         get[queue] -> QueueView = GET "/v1/queues/{queue}";
         /// Lists the queues.

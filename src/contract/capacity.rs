@@ -16,10 +16,13 @@ pub struct Capacity {
     pub worker: String,
     /// How much the worker has of each resource.
     pub limits: Amounts,
-    /// The capacity that is not reserved for any replica.
+    /// The capacity that is neither reserved for a replica, nor used by tasks.
     pub free: Amounts,
-    /// The sum of the placements.
+    /// The sum of the placements and of `tasks`.
     pub used: Amounts,
+    /// What the tasks that run on the worker need.
+    #[serde(default)]
+    pub tasks: Amounts,
     /// The capacity that is reserved for each replica. Such a reservation is called a right.
     pub rights: BTreeMap<String, Amounts>,
     /// The things that use the capacity.

@@ -98,3 +98,5 @@ pub use self::unique_keys::*;
 pub use self::vms::*;
 pub use self::watch::*;
 pub use self::workers::*;
+#[doc(hidden)]
+pub use folkmoot_system::machine::host_name;

@@ -291,9 +291,70 @@ pub struct QueueView {
     /// True if the queue hands out no tasks.
     #[serde(default)]
     pub paused: bool,
+    /// Set if the request names a `worker`, and none of the pending tasks can come to that worker within an hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub out_of_reach: Option<OutOfReach>,
     /// How long the queue keeps finished tasks.
     #[serde(flatten)]
     pub retention: Retention,
+}
+
+/// Counts the pending tasks of a queue by the reason why a worker would wait for them in vain.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
+pub struct OutOfReach {
+    /// They do not fit this worker.
+    pub unfit: u64,
+    /// They are due in more than an hour.
+    pub delayed: u64,
+    /// They are stuck, or wait for a prerequisite that is delayed like that, is paused, or fits no live worker.
+    pub blocked: u64,
+}
+
+/// Asks to cancel the unfinished tasks of a queue. The default selects all of them.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct QueueCancel {
+    /// Continue after this task: the `next` of the previous answer.
+    pub after: Option<String>,
+    /// Only tasks whose id starts with this text.
+    pub prefix: Option<String>,
+    /// Only tasks in this state.
+    pub state: Option<UnfinishedState>,
+    /// Changes nothing, and counts the tasks of all pages as `asked`.
+    pub dry_run: bool,
+}
+
+/// Selects tasks that have not finished.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum UnfinishedState {
+    /// No worker has the task. This includes the blocked tasks.
+    Pending,
+    /// The task is pending, and waits for a prerequisite.
+    Blocked,
+    /// A worker has the task, and has not reported its start.
+    Claimed,
+    /// A worker has the task. This includes the claimed tasks.
+    Running,
+}
+
+/// The result of cancelling the tasks of a queue.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct QueueCancelled {
+    /// The number of tasks that are now cancelled.
+    pub cancelled: u64,
+    /// The number of tasks that are cancelled as soon as their workers have stopped, or a quorum is reached. They are
+    /// no longer handed out.
+    pub asked: u64,
+    /// If this is set, there are more tasks. Send it as `after`.
+    pub next: Option<String>,
+}
+
+impl QueueCancelled {
+    /// Adds the counts of the next page, and takes over its `next`.
+    pub fn add_page(&mut self, page: Self) {
+        *self = Self { cancelled: self.cancelled + page.cancelled, asked: self.asked + page.asked, next: page.next };
+    }
 }
 
 /// Asks to retry the failed tasks of a queue.

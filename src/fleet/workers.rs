@@ -117,6 +117,12 @@ pub enum WorkerError {
     /// Only the host with this name can be undrained.
     #[error("the host of this worker is drained: run `folkmoot worker drain {0} --undo` first")]
     HostDrained(String),
+    /// The worker shares the capacity of this host, which would count twice.
+    #[error(
+        "this worker shares the capacity and the labels of its host, so run `folkmoot worker update {0}`. To give it \
+         its own, in addition to those of the host, run `folkmoot worker register`"
+    )]
+    SharesHost(String),
     /// The node itself measures the metric with this name.
     #[error("the node measures `{0}` itself: choose another name for your metric")]
     Measured(String),

@@ -9,8 +9,8 @@ use folkmoot_contract::base::address::Address;
 use folkmoot_contract::base::edit::Edit;
 use folkmoot_contract::base::keeper::NotRenewed;
 use folkmoot_contract::base::task_state::TaskState;
-use folkmoot_contract::base::tasks::{Task, TaskSpec};
-use folkmoot_contract::{Coverage, Durability, Group, IdempotencyKey};
+use folkmoot_contract::base::tasks::{QueueChange, Task, TaskSpec};
+use folkmoot_contract::{Coverage, Durability, Group, IdempotencyKey, QueueCancel, QueueCancelled};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use json_patch::Patch;
@@ -107,10 +107,18 @@ pub trait Backend: Send + Sync {
     /// Counts the tasks of a queue.
     fn depth<'a>(&'a self, queue: &'a str) -> Reply<'a, BTreeMap<TaskState, u64>>;
 
-    /// Waits at most `wait`, which is a few seconds, for a task. It treats `caller` as [`Backend::acquire`] does.
+    /// Changes the settings of a queue.
+    fn set_queue<'a>(&'a self, queue: &'a str, change: QueueChange) -> Reply<'a, ()>;
+
+    /// Cancels one page of the tasks of a queue.
+    fn cancel_tasks<'a>(&'a self, queue: &'a str, request: &'a QueueCancel) -> Reply<'a, QueueCancelled>;
+
+    /// Waits at most `wait`, which is a few seconds, for a task of `queue` or of the `others`. It treats `caller` as
+    /// [`Backend::acquire`] does.
     fn claim<'a>(
         &'a self,
         queue: &'a str,
+        others: &'a [String],
         options: &'a WorkOptions,
         wait: Duration,
         caller: Caller,

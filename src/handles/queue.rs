@@ -8,8 +8,9 @@ use std::time::Duration;
 use folkmoot_contract::base::keeper::Lost;
 use folkmoot_contract::base::lock::WRITES_MAY_BE_MISSING;
 use folkmoot_contract::base::task_state::TaskState;
-use folkmoot_contract::base::tasks::{Task, TaskSpec};
+use folkmoot_contract::base::tasks::{QueueChange, Task, TaskSpec};
 use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_contract::{QueueCancel, QueueCancelled, host_name};
 use serde_json::Value as Json;
 
 use crate::backend::{Backend, ClaimedTask, End, NextTask};
@@ -28,6 +29,8 @@ pub(crate) const PANICKED: &str = "the handler has panicked";
 pub struct Queue {
     pub(crate) backend: Arc<dyn Backend>,
     name: String,
+    /// The further queues from which a claim takes its task.
+    others: Vec<String>,
 }
 
 /// The name and the lease of a worker.
@@ -35,16 +38,16 @@ pub struct Queue {
 pub struct WorkOptions {
     /// The name in `folkmoot worker ls`.
     pub worker: String,
-    /// A drain of this host also drains the worker.
+    /// The worker shares the capacity, the labels and the drain of this host, unless it is registered itself.
     pub host: Option<String>,
     /// If the worker dies, its task waits this long. The worker survives an outage of about half of this time.
     pub lease: Duration,
 }
 
 impl WorkOptions {
-    /// A lease of 30 s.
+    /// A worker on this host, with a lease of 30 s.
     pub fn of(worker: &str) -> Self {
-        Self { worker: worker.to_owned(), host: None, lease: Duration::from_secs(30) }
+        Self { worker: worker.to_owned(), host: host_name().map(str::to_owned), lease: Duration::from_secs(30) }
     }
 }
 
@@ -57,7 +60,15 @@ enum Offer {
 
 impl Queue {
     pub(crate) fn new(backend: Arc<dyn Backend>, name: &str) -> Self {
-        Self { backend, name: name.to_owned() }
+        Self { backend, name: name.to_owned(), others: Vec::new() }
+    }
+
+    /// Lets [`Queue::claim`] and [`Queue::work`] also take the tasks of another queue, by priority and age as if all were
+    /// in one. They can serve 64 queues. The other methods still concern only the first queue.
+    #[must_use]
+    pub fn and(mut self, other: &str) -> Self {
+        self.others.push(other.to_owned());
+        self
     }
 
     /// The name of the queue.
@@ -79,9 +90,34 @@ impl Queue {
         Ok(depth)
     }
 
-    /// Claims the next task. Returns `None` if none becomes available within `wait`, or if the worker is drained for
-    /// that long. It also waits for a node and for a quorum, and fails if they are still missing at the end. Offline
-    /// tasks are handed out without a quorum, once that has been missing for 10 s.
+    /// Stops handing out the tasks of this queue. Running tasks go on, and new ones can be added. This needs no quorum,
+    /// and is safe to cancel and to repeat.
+    pub async fn pause(&self) -> Result<(), Error> {
+        self.backend.set_queue(&self.name, QueueChange { paused: Some(true), ..QueueChange::default() }).await
+    }
+
+    /// Ends a [pause](Queue::pause).
+    pub async fn resume(&self) -> Result<(), Error> {
+        self.backend.set_queue(&self.name, QueueChange { paused: Some(false), ..QueueChange::default() }).await
+    }
+
+    /// Cancels the unfinished tasks that `selection` selects, and tells their workers to stop. This needs no quorum.
+    ///
+    /// After an error, or if you cancel the call, some tasks may have been cancelled. It is safe to repeat.
+    pub async fn cancel_tasks(&self, mut selection: QueueCancel) -> Result<QueueCancelled, Error> {
+        let mut total = QueueCancelled::default();
+        loop {
+            total.add_page(self.backend.cancel_tasks(&self.name, &selection).await?);
+            selection.after = total.next.take();
+            if selection.after.is_none() {
+                return Ok(total);
+            }
+        }
+    }
+
+    /// Claims the next task that fits the worker. Returns `None` if none becomes available within `wait`, or if the
+    /// worker is drained for that long. It also waits for a node and for a quorum, and fails if they are still missing
+    /// at the end. Offline tasks are handed out without a quorum, once that has been missing for 10 s.
     ///
     /// It is safe to cancel: a task that was already on its way is given back, and that attempt does not count.
     pub async fn claim(&self, options: &WorkOptions, wait: Duration) -> Result<Option<Claim>, Error> {
@@ -108,10 +144,10 @@ impl Queue {
     }
 
     async fn request_task(&self, options: &WorkOptions, wait: Duration) -> Result<Offer, Error> {
-        let Self { backend, name } = self.clone();
+        let Self { backend, name, others } = self.clone();
         let options = options.clone();
         let request = |caller| async move {
-            Ok(match backend.claim(&name, &options, wait, caller).await? {
+            Ok(match backend.claim(&name, &others, &options, wait, caller).await? {
                 NextTask::Claimed(claimed) => Offer::Claimed(Box::new(Claim::keep(backend, *claimed, options.lease))),
                 NextTask::Nothing => Offer::Nothing,
                 NextTask::Drained(cause) => Offer::Drained(cause),

@@ -1,10 +1,12 @@
 //! The loop of a worker.
 
+use std::future::pending;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use serde_json::Value as Json;
 use tokio::time::{sleep, timeout};
 
@@ -34,8 +36,12 @@ impl<E: std::error::Error> From<E> for AttemptFailed {
 }
 
 impl Queue {
-    /// Runs `handler` for one task at a time, until `stop` completes. The handler's result completes the task, and an
-    /// error or a panic fails the attempt. Its future is dropped if the task is cancelled or the lease is lost.
+    /// Runs `handler` for each task, until `stop` completes. The handler's result completes the task, and an error or
+    /// a panic fails the attempt. Its future is dropped if the task is cancelled, its time limit is reached, or the
+    /// lease is lost.
+    ///
+    /// Tasks that say what they need run side by side, as many as fit on the host. While any other task runs, the
+    /// worker claims no further one.
     ///
     /// After `stop` has completed, the handler has 5 s to finish. Then the worker gives the task back, and that attempt
     /// does not count. Nor does one that fails meanwhile. The loop waits through outages, so it fails only if its
@@ -52,38 +58,68 @@ impl Queue {
         handler: impl Fn(Arc<Claim>) -> F,
     ) -> Result<(), Error> {
         let stop = stop.shared();
-        loop {
+        let mut running = FuturesUnordered::new();
+        let ended = loop {
             let claimed = tokio::select! {
                 biased;
-                () = stop.clone() => break,
-                claimed = self.claim(options, Duration::MAX) => claimed?,
+                () = stop.clone() => break Ok(()),
+                claimed = beside(&mut running, self.claim(options, Duration::MAX)) => claimed,
             };
-            let Some(claim) = claimed else { continue };
-            let current = CurrentTask(Arc::new(claim));
-            let mut end = tokio::select! {
-                biased;
-                end = attempt(&current.0, &handler) => end,
-                () = stop.clone().then(|()| sleep(FINISH_TIME)) => current.0.unfinished(),
-            };
-            if current.0.lease.is_node_stopping() && matches!(end, End::Release | End::Failed { retry: true, .. }) {
-                // The drop of the claim gives the task back, and the next request fails with the cause.
-                continue;
+            match claimed {
+                Ok(Some(claim)) if claim.task().requires.needs.is_empty() => {
+                    beside(&mut running, work_on(claim, stop.clone(), &handler)).await;
+                }
+                Ok(Some(claim)) => running.push(work_on(claim, stop.clone(), &handler)),
+                Ok(None) => {}
+                Err(error) => break Err(error),
             }
-            if matches!(end, End::Failed { retry: true, .. }) && timeout(STOP_LAG, stop.clone()).await.is_ok() {
-                end = End::Release;
-            }
-            let reported = tokio::select! {
-                biased;
-                reported = current.0.lease.end(end) => reported,
-                () = stop.clone() => break,
-            };
-            if let Err(error) = reported {
-                tracing::warn!(task = current.0.task().id, %error, "the report on a task was not accepted");
-            }
-        }
+        };
+        while running.next().await.is_some() {}
+        ended?;
         // The program may end now, so the last report must arrive first.
         let _ = timeout(REPORT_TIME, self.backend.cleanups().wait_with_successors()).await;
         Ok(())
+    }
+}
+
+/// Waits for `next`, while the tasks in `running` go on.
+async fn beside<T>(running: &mut FuturesUnordered<impl Future<Output = ()>>, next: impl Future<Output = T>) -> T {
+    let go_on = async {
+        while running.next().await.is_some() {}
+        pending().await
+    };
+    tokio::select! {
+        biased;
+        never = go_on => never,
+        outcome = next => outcome,
+    }
+}
+
+/// Runs one attempt, and reports its end.
+async fn work_on<F>(claim: Claim, stop: impl Future<Output = ()> + Clone, handler: &impl Fn(Arc<Claim>) -> F)
+where
+    F: Future<Output = Result<Json, AttemptFailed>>,
+{
+    let current = CurrentTask(Arc::new(claim));
+    let mut end = tokio::select! {
+        biased;
+        end = attempt(&current.0, handler) => end,
+        () = stop.clone().then(|()| sleep(FINISH_TIME)) => current.0.unfinished(),
+    };
+    if current.0.lease.is_node_stopping() && matches!(end, End::Release | End::Failed { retry: true, .. }) {
+        // The drop of the claim gives the task back, and the next request fails with the cause.
+        return;
+    }
+    if matches!(end, End::Failed { retry: true, .. }) && timeout(STOP_LAG, stop.clone()).await.is_ok() {
+        end = End::Release;
+    }
+    let reported = tokio::select! {
+        biased;
+        reported = current.0.lease.end(end) => reported,
+        () = stop => return,
+    };
+    if let Err(error) = reported {
+        tracing::warn!(task = current.0.task().id, %error, "the report on a task was not accepted");
     }
 }
 
@@ -107,6 +143,7 @@ where
     if claim.check().is_err() || claim.is_cancelled() {
         return claim.unfinished();
     }
+    let limit_ms = claim.task().timeout_ms;
     let working = AssertUnwindSafe(async { handler(claim.clone()).await }).catch_unwind();
     tokio::select! {
         biased;
@@ -116,5 +153,9 @@ where
             Err(_) => End::Failed { error: PANICKED.to_owned(), retry: true },
         },
         () = claim.cancelled() => End::Cancelled,
+        () = sleep(Duration::from_millis(limit_ms.unwrap_or_default())), if limit_ms.is_some() => {
+            let error = format!("the attempt has reached its time limit of {} ms", limit_ms.unwrap_or_default());
+            End::Failed { error, retry: true }
+        }
     }
 }

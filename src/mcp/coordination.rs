@@ -1,13 +1,16 @@
 //! The tools for tasks, locks and messages.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_contract::{
-    InboxItem, InboxPage, LockGrant, LockView, QueueClaim, Sent, TaskPage, TaskPushed, TaskRenewed,
+    InboxItem, InboxPage, LockGrant, LockView, QueueClaim, QueueClaimRequest, Sent, TaskPage, TaskPushed, TaskRenewed,
+    host_name,
 };
 use folkmoot_fleet::leases::WRITES_MAY_BE_MISSING;
 use folkmoot_fleet::runs::document_of_lock;
-use folkmoot_fleet::tasks::{Blocker, Task, TaskState};
+use folkmoot_fleet::tasks::{Blocker, Task, TaskSpec, TaskState};
+use folkmoot_fleet::workers::{Resources, Selector};
 use http::Method;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -42,14 +45,31 @@ pub(crate) struct CreateTask {
     after: Option<Vec<String>>,
     /// Goes on in a network partition, but may then run twice
     offline: Option<bool>,
+    /// Of its worker, as {"gpus":1}
+    needs: Option<BTreeMap<String, u64>>,
+    labels: Option<BTreeMap<String, String>>,
+    worker: Option<String>,
+    delay_seconds: Option<u64>,
+    timeout_seconds: Option<u64>,
 }
 
 pub(crate) async fn create_task(call: Call, create: CreateTask) -> ToolResult {
-    let CreateTask { queue, payload, priority, after, offline } = create;
-    let mut task = json!({ "payload": payload, "priority": priority.unwrap_or(0), "after": after.unwrap_or_default() });
-    if let Some(offline) = offline {
-        task["offline"] = offline.into();
-    }
+    let CreateTask { queue, payload, priority, after, offline, needs, labels, worker, delay_seconds, timeout_seconds } =
+        create;
+    let [delay_ms, timeout_ms] = [delay_seconds, timeout_seconds].map(|seconds| Some(seconds?.saturating_mul(1_000)));
+    let task = json!(TaskSpec {
+        queue: queue.clone(),
+        payload,
+        priority: priority.unwrap_or_default(),
+        after: after.unwrap_or_default(),
+        offline,
+        needs: Resources(needs.unwrap_or_default()),
+        labels: Selector(labels.unwrap_or_default()),
+        worker,
+        delay_ms: delay_ms.unwrap_or_default(),
+        timeout_ms,
+        ..TaskSpec::default()
+    });
     let pushed: TaskPushed = call.post(&format!("/v1/queues/{}", segment(&queue)?), task).await?;
     Ok(json!({ "id": pushed.id }).into())
 }
@@ -86,6 +106,8 @@ fn listed(call: &Call, task: Task) -> Value {
     for (name, value) in [
         ("offline", task.offline.then_some(true.into())),
         ("provisional", task.provisional.then_some(true.into())),
+        ("requires", (!task.requires.is_empty()).then(|| json!(task.requires))),
+        ("unfit", task.unfit.map(Value::from)),
         ("payload", Some(task.payload)),
         ("worker", task.worker.map(Value::from)),
         ("token", own_token.map(Value::from)),
@@ -114,6 +136,7 @@ fn listed(call: &Call, task: Task) -> Value {
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClaimTask {
     queue: String,
+    other_queues: Option<Vec<String>>,
     /// Your name
     worker: String,
     /// Rarely needed
@@ -123,17 +146,27 @@ pub(crate) struct ClaimTask {
 }
 
 pub(crate) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
-    let ClaimTask { queue, worker, lease_seconds, wait_seconds } = claim;
+    let ClaimTask { queue, other_queues, worker, lease_seconds, wait_seconds } = claim;
     let lease_ms = lease_ms(&call, lease_seconds);
     let wait_ms = wait_ms(wait_seconds)?;
-    let request = json!({ "worker": worker, "lease_ms": lease_ms, "wait_ms": wait_ms });
+    // Only an agent with a connection is sure to run on the host of this process.
+    let host = host_name().filter(|_| call.leases.is_some()).map(str::to_owned);
+    let other_queues = other_queues.unwrap_or_default();
+    let has_other_queues = !other_queues.is_empty();
+    let request = json!(QueueClaimRequest { worker, lease_ms, wait_ms, host, other_queues });
     let path = format!("/v1/queues/{}/claim", segment(&queue)?);
     let answer = match call.send_as_worker(Method::POST, &path, request).await? {
         nothing @ QueueClaim::Nothing { .. } => json!(nothing),
         QueueClaim::Claimed(claim) => {
-            let Task { id, payload, attempt, attempt_id, offline, progress, error, .. } = claim.task;
+            let Task { id, queue, payload, attempt, attempt_id, offline, progress, error, timeout_ms, .. } = claim.task;
             let mut task =
                 json!({ "id": id, "payload": payload, "attempt": attempt, "progress": progress, "error": error });
+            if has_other_queues {
+                task["queue"] = queue.into();
+            }
+            if let Some(timeout_ms) = timeout_ms {
+                task["timeout_ms"] = timeout_ms.into();
+            }
             if json!(claim.results).to_string().len() > RESULT_BYTES_MAX / 2 {
                 task["after"] = json!(Vec::from_iter(claim.results.keys()));
                 task["results"] = "too large to show: read_document has each, as tasks/ID".into();

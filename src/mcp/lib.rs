@@ -23,6 +23,7 @@ mod knowledge;
 mod layout;
 mod leases;
 mod memory;
+mod queues;
 mod search;
 mod server;
 mod tool;

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use crate::call::{Call, Failure};
-use crate::{advice, changes, coordination, delivery, documents, knowledge, memory};
+use crate::{advice, changes, coordination, delivery, documents, knowledge, memory, queues};
 
 /// The maximum size of the result of a read. It has room for the largest value, 1 MiB. A result is sent as text and as
 /// JSON, and the official SDK refuses a message over 10 MiB.
@@ -51,6 +51,8 @@ pub(crate) static TOOLS: LazyLock<Vec<Tool>> = LazyLock::new(|| {
         Tool::new("report_progress", Adds, coordination::report_progress),
         Tool::new("complete_task", Adds, coordination::complete_task),
         Tool::new("retry_task", Adds, coordination::retry_task),
+        Tool::new("cancel_tasks", Changes, queues::cancel_tasks),
+        Tool::new("pause_queue", Changes, queues::pause_queue),
         Tool::new("check_delivery", Reads, delivery::check),
         Tool::new("acquire_lock", Adds, coordination::acquire_lock),
         Tool::new("release_lock", Adds, coordination::release_lock),

@@ -3,11 +3,18 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
+use std::sync::LazyLock;
 
 /// Many cheap mainboards have this UUID.
 const PLACEHOLDER_UUID: &str = "03000200-0400-0500-0006-000700080009";
 /// The `addr_assign_type` of an address that is built into its card.
 const PERMANENT_ADDRESS: &str = "0";
+
+/// The name of this host, as it was at the first call.
+pub fn host_name() -> Option<&'static str> {
+    static NAME: LazyLock<Option<String>> = LazyLock::new(|| sysinfo::System::host_name().ok());
+    NAME.as_deref().filter(|name| !name.is_empty())
+}
 
 /// The ids that the hardware of this host has and its clones lack, in order: the UUID of the mainboard, which only root
 /// may read, or else the addresses of the network cards. They outlast a reboot. The list is empty if there are none, as

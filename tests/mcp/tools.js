@@ -102,6 +102,11 @@ async function coordination({ call, fails, own, transport }) {
   assert.equal(again.task.attempt, 2);
   assert.deepEqual(await call('complete_task', { id, token: again.token, result: 'fine' }), { state: 'done' });
   assert.deepEqual((await call('claim_task', { queue: own, worker: 'bob' })).task.results, { [id]: 'fine' });
+  const paused = `${own}-paused`;
+  await call('create_task', { queue: paused, payload: 'wait' });
+  await call('pause_queue', { queue: paused, paused: true });
+  assert.deepEqual(await call('claim_task', { queue: paused, worker: 'bob' }), { task: null });
+  assert.deepEqual(await call('cancel_tasks', { queue: paused, prefix: '' }), { cancelled: 1, asked: 0 });
 
   assert.match((await call('check_delivery', { wait_seconds: 30 })).detail, /no other permanent member/);
 

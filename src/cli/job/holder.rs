@@ -36,12 +36,15 @@ pub const TASK: &str = "FOLKMOOT_TASK";
 pub const TASK_FENCING_TOKEN: &str = "FOLKMOOT_TASK_FENCING_TOKEN";
 pub const ATTEMPT: &str = "FOLKMOOT_ATTEMPT";
 pub const ATTEMPT_ID: &str = "FOLKMOOT_ATTEMPT_ID";
+pub const TASK_NEEDS: &str = "FOLKMOOT_TASK_NEEDS";
+pub const TASK_CPUS: &str = "FOLKMOOT_TASK_CPUS";
+pub const TASK_MEMORY_MB: &str = "FOLKMOOT_TASK_MEMORY_MB";
 pub const RESULTS_FILE: &str = "FOLKMOOT_RESULTS_FILE";
 pub const VM: &str = "FOLKMOOT_VM";
 pub const WORKER: &str = "FOLKMOOT_WORKER";
 const WRITES_MISSING: &str = "FOLKMOOT_WRITES_MAY_BE_MISSING";
 /// All variables that a command can get.
-pub const VARIABLES: [&str; 14] = [
+pub const VARIABLES: [&str; 17] = [
     FENCING_TOKEN,
     LOCK,
     HELD_LOCKS,
@@ -51,6 +54,9 @@ pub const VARIABLES: [&str; 14] = [
     TASK_FENCING_TOKEN,
     ATTEMPT,
     ATTEMPT_ID,
+    TASK_NEEDS,
+    TASK_CPUS,
+    TASK_MEMORY_MB,
     RESULTS_FILE,
     VM,
     WORKER,

@@ -1,5 +1,5 @@
-//! Runs the commands of users under a lease: `lock run` (`lock`, `once`), `queue work` (`queue`, `result`) and
-//! `vm run` (`vm`, `standby`, `reload`).
+//! Runs the commands of users under a lease: `lock run` (`lock`, `once`), `queue work` (`queue`, `result`,
+//! `leftovers`) and `vm run` (`vm`, `standby`, `reload`).
 //!
 //! Three processes take part. The *holder* is the `folkmoot` process that the user has started. It renews the lease
 //! (`holder`). Its child is the *guard* (`guards/guard.rs`), and the child of the guard is the user's
@@ -9,6 +9,7 @@
 //! Start reading in `holder`.
 
 mod holder;
+mod leftovers;
 mod lock;
 mod once;
 mod queue;

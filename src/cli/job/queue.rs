@@ -6,32 +6,34 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, HeldTask, Holding, Route};
-use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, HeldTask, Holding};
+use folkmoot_contract::boot_clock::{boot_time, sleep_until};
 use folkmoot_contract::{ProblemKind, QueueClaim, QueueClaimRequest, TaskClaim};
-use folkmoot_fleet::tasks::{Ended, Task, TaskState};
+use folkmoot_fleet::tasks::{Ended, Task, TaskError};
 use folkmoot_guards::protocol::{Ending, Order};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, each, many};
+use folkmoot_terminal::output::{Output, many};
 use folkmoot_terminal::signals::Relay;
 use futures::TryFutureExt;
 use futures::future::{Either, join_all, select};
 use tokio::net::unix::pipe;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::holder::{
-    ATTEMPT, ATTEMPT_ID, Connection, Job, JobOutcome, QUEUE, REPORT_TIME, RESULTS_FILE, TASK, TASK_FENCING_TOKEN,
-    cannot_start, own_name, parse_lease, writes_variable,
+    ATTEMPT, ATTEMPT_ID, Connection, Job, JobOutcome, QUEUE, REPORT_TIME, RESULTS_FILE, TASK, TASK_CPUS,
+    TASK_FENCING_TOKEN, TASK_MEMORY_MB, TASK_NEEDS, cannot_start, own_name, parse_lease, writes_variable,
 };
+use super::leftovers::{Leftovers, count_if_all_need_quorum};
 use super::result::{Captured, payload_file, results_file, unstorable};
 use crate::attempt::saved_report;
 use crate::config::host_name;
 use crate::lock::warn_of_writes;
+use crate::queues::QueueList;
 use crate::task::line;
 
 /// Each job has a connection to the node, and a guard.
-const JOBS_MAX: i64 = 64;
+const JOBS_MAX: u32 = 128;
 /// One request waits this long for a task. A stopping worker still waits for the answer, which may contain a task.
 const CLAIM_WAIT: Duration = Duration::from_millis(500);
 /// The time to read the rest of the output. A process outside the command may keep the pipe open.
@@ -45,11 +47,12 @@ const SIGNAL_LAG: Duration = Duration::from_secs(1);
 ///
 /// The command gets the payload on stdin, as one line of JSON. It also gets $FOLKMOOT_TASK, $FOLKMOOT_ATTEMPT,
 /// $FOLKMOOT_ATTEMPT_ID and $FOLKMOOT_FENCING_TOKEN. If the task has prerequisites, $FOLKMOOT_RESULTS_FILE names a JSON
-/// file with their results.
+/// file with their results. $FOLKMOOT_TASK_CPUS and $FOLKMOOT_TASK_MEMORY_MB say what the task needs, and
+/// $FOLKMOOT_TASK_NEEDS has all its resources as JSON.
 ///
 /// If the command exits with 0, the task is done, and its stdout is the result. Otherwise the attempt has failed. An
 /// output above 64 KiB, or not in UTF-8, fails the task. The worker renews the lease. It stops the command if the lease
-/// is lost or the task is cancelled.
+/// is lost, the task is cancelled, or its time limit is reached.
 ///
 /// Without a quorum, the node saves the reports, which count after the heal. The worker also goes on with offline
 /// tasks, and gives those that it starts then the token 0.
@@ -58,21 +61,23 @@ const SIGNAL_LAG: Duration = Duration::from_secs(1);
 Examples:
   folkmoot queue work mail -- ./send.sh  # runs until you stop it
   folkmoot queue work mail --jobs 4 --until-empty -- ./send.sh
+  folkmoot queue work mail,sms -- ./send.sh  # $FOLKMOOT_QUEUE tells which
 
 After SIGTERM or Ctrl-C, the worker finishes its tasks and exits.
 It gives back those that fail meanwhile.
 After a second signal, it stops the commands and gives their tasks back.
 After `folkmoot worker drain`, it finishes its tasks and waits. With --until-empty, it then exits
-with 4 if tasks are pending.
+with 4 if tasks are pending, as it does if their queue is paused.
 If the program cannot be started, the worker gives the task back, and exits with 126 or 127.")]
 pub struct WorkArgs {
-    /// The queue's name
-    queue: String,
-    /// The number of commands that may run at the same time
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=JOBS_MAX))]
-    jobs: u32,
-    /// Exit when no task is pending. The worker waits for further attempts and for prerequisites, unless a prerequisite
-    /// has failed or is cancelled
+    /// The names of the queues, separated by commas. Write `\,` for a comma within a name
+    queues: QueueList,
+    /// The number of commands that may run at the same time [default: as many as fit on this host if their tasks say
+    /// what they need, and otherwise 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(JOBS_MAX)))]
+    jobs: Option<u32>,
+    /// Exit when no task is left for this worker. It waits for further attempts and for prerequisites, but not for
+    /// tasks that it does not fit, that are due in over an hour, or whose prerequisites cannot go on
     #[arg(long)]
     until_empty: bool,
     /// Do not try a task again if the command exits with this code. You can repeat this option
@@ -99,6 +104,32 @@ enum Stage {
     Stopping,
 }
 
+/// The time limit of an attempt, which counts from its claim.
+#[derive(Debug, Clone, Copy)]
+struct TimeLimit {
+    ms: u64,
+    /// `None` if the task has no limit.
+    end: Option<Duration>,
+}
+
+impl TimeLimit {
+    fn of(task: &Task) -> Self {
+        let end = task.timeout_ms.map(|ms| boot_time() + Duration::from_millis(ms));
+        Self { ms: task.timeout_ms.unwrap_or_default(), end }
+    }
+
+    fn is_reached(self) -> bool {
+        self.end.is_some_and(|end| boot_time() >= end)
+    }
+
+    async fn reached(self) {
+        match self.end {
+            Some(end) => sleep_until(end).await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
 pub async fn work(args: WorkArgs, api: &ApiArg, client: &Client, output: Output) -> Result<(), Error> {
     let mut signals = Relay::listen()?;
     let nodes = client.failover();
@@ -109,16 +140,18 @@ pub async fn work(args: WorkArgs, api: &ApiArg, client: &Client, output: Output)
             _ = signals.end() => return Ok(()),
         },
     };
+    args.queues.check_is_unambiguous(&nodes).await?;
     let request = QueueClaimRequest {
         worker: name,
         lease_ms: args.lease.as_millis() as u64,
         wait_ms: CLAIM_WAIT.as_millis() as u64,
         host: Some(host_name()),
-        other_queues: Vec::new(),
+        other_queues: args.queues.others.clone(),
     };
     let connection = Connection { flags: api, client };
     let stage = watch::Sender::new(Stage::Working);
     let worker = Worker {
+        turns: Semaphore::new(args.jobs.unwrap_or(1) as usize),
         args,
         request,
         nodes,
@@ -131,7 +164,8 @@ pub async fn work(args: WorkArgs, api: &ApiArg, client: &Client, output: Output)
         awaits_voters: Cell::new(false),
         is_offline: Cell::new(false),
         is_drained: Cell::new(false),
-        has_named_stuck: Cell::new(false),
+        has_named_leftovers: Cell::new(false),
+        has_looked_for_pauses: Cell::new(false),
         output,
     };
     let listen = async {
@@ -144,7 +178,8 @@ pub async fn work(args: WorkArgs, api: &ApiArg, client: &Client, output: Output)
         worker.enter(Stage::Stopping);
         std::future::pending::<Result<(), Error>>().await
     };
-    let jobs = (0..worker.args.jobs).map(|_| worker.serve().inspect_err(|_| worker.enter(Stage::Finishing)));
+    let jobs = (0..worker.args.jobs.unwrap_or(JOBS_MAX))
+        .map(|_| worker.serve().inspect_err(|_| worker.enter(Stage::Finishing)));
     tokio::select! {
         ends = join_all(jobs) => ends.into_iter().collect(),
         never = listen => never,
@@ -157,6 +192,9 @@ struct Worker<'a> {
     nodes: Failover,
     connection: Connection<'a>,
     stage: watch::Sender<Stage>,
+    /// A job needs a turn to claim a task, and keeps it while it works. Without `--jobs`, there is only one turn, which
+    /// a job passes on if its task has needs. The capacity of the host then limits the number of jobs.
+    turns: Semaphore,
     /// The number of tasks that this worker has.
     busy: Cell<u32>,
     /// The boot time of the first failed claim since the last success.
@@ -170,49 +208,50 @@ struct Worker<'a> {
     /// True if the last claim was provisional.
     is_offline: Cell<bool>,
     is_drained: Cell<bool>,
-    has_named_stuck: Cell<bool>,
+    has_named_leftovers: Cell<bool>,
+    has_looked_for_pauses: Cell<bool>,
     output: Output,
 }
 
 impl Worker<'_> {
     /// Works on one task after the other.
     async fn serve(&self) -> Result<(), Error> {
-        let queue = self.args.queue.as_str();
-        let request = &self.request;
-        let claim = |client: Client| async move {
-            let claimed = client.queues().claim(queue, request).await;
-            claimed.map(|claimed| (claimed, client.api().to_owned()))
-        };
-        while self.stage() == Stage::Working {
+        let queue = self.args.queues.first.as_str();
+        while let Ok(turn) = self.turns.acquire().await
+            && self.stage() == Stage::Working
+        {
             let asked = boot_time();
-            let (claimed, api) = match self.nodes.or_provisional(Route::within(CLAIM_WAIT + DECISION_TIME), claim).await
-            {
+            let (claimed, api) = match self.nodes.claim_from(queue, &self.request, std::future::pending::<()>).await {
                 Ok(claimed) => claimed,
-                Err(error) if self.args.until_empty && self.has_finished_despite(&error).await => break,
+                Err(error) if self.args.until_empty && self.has_finished_despite(&error).await? => break,
                 Err(error) => {
                     self.wait_after(error).await?;
                     continue;
                 }
             };
             if self.failing_since.take().is_some() {
-                self.output.say("the node hands out tasks again");
+                self.output.say("the node accepts claims again");
             }
             match claimed {
                 QueueClaim::Claimed(claim) => {
                     self.note_drain(None);
                     self.note_claim(&claim);
                     self.busy.update(|busy| busy + 1);
+                    if self.args.jobs.is_none() && !claim.task.requires.needs.is_empty() {
+                        drop(turn);
+                    }
                     let worked = self.work_on(&claim, &api, asked).await;
                     self.busy.update(|busy| busy - 1);
                     self.idle_since.set(boot_time());
                     worked?;
                 }
-                QueueClaim::Nothing { .. } if self.args.until_empty && self.is_empty().await => break,
+                QueueClaim::Nothing { .. } if self.args.until_empty && self.has_finished().await? => break,
                 QueueClaim::Nothing { drained: Some(reason), .. } if self.args.until_empty && self.busy.get() == 0 => {
                     return Err(Error::Nothing(reason));
                 }
                 QueueClaim::Nothing { drained, .. } => {
                     self.note_drain(drained);
+                    self.note_pauses().await;
                     self.check_work_can_come().await?;
                 }
             }
@@ -224,6 +263,13 @@ impl Worker<'_> {
     fn note_drain(&self, reason: Option<String>) {
         if self.is_drained.replace(reason.is_some()) != reason.is_some() {
             self.output.say(reason.unwrap_or_else(|| "the worker gets tasks again".to_owned()));
+        }
+    }
+
+    /// Says why a worker is idle if it has started on a paused queue.
+    async fn note_pauses(&self) {
+        if !self.has_looked_for_pauses.replace(true) {
+            self.args.queues.pauses(&self.nodes).await.into_iter().for_each(|pause| self.output.say(pause));
         }
     }
 
@@ -244,11 +290,11 @@ impl Worker<'_> {
 
     /// True if the quorum went while this worker did the last tasks of its queue. A worker that has saved nothing keeps
     /// waiting, because its node may have been cut off before any task arrived.
-    async fn has_finished_despite(&self, error: &folkmoot_client::Error) -> bool {
-        error.kind() == Some(ProblemKind::NoQuorum)
+    async fn has_finished_despite(&self, error: &folkmoot_client::Error) -> Result<bool, Error> {
+        Ok(error.kind() == Some(ProblemKind::NoQuorum)
             && self.has_saved_report.get()
             && !self.awaits_voters.get()
-            && self.is_empty().await
+            && self.has_finished().await?)
     }
 
     /// With `--until-empty`, fails if all tasks that are left have waited long for a quorum. In a queue that also has
@@ -262,30 +308,9 @@ impl Worker<'_> {
         if !queues.is_ok_and(|queues| queues.stale) {
             return Ok(());
         }
-        let queue = &self.args.queue;
-        let page = async |after: Option<String>| {
-            let after = &after;
-            let list = |client: Client| async move {
-                client.tasks().list(Some(queue.clone()), Some(TaskState::Pending.to_string()), after.clone()).await
-            };
-            self.nodes.each(DECISION_TIME, list).await
-        };
-        let (mut need_quorum, mut can_come) = (0_u64, 0_u64);
-        let count = |task: Task| {
-            if !task.offline {
-                need_quorum += 1;
-            } else if !task.blocked_by.iter().any(|blocker| blocker.stuck) {
-                can_come += 1;
-            }
-            Ok(())
-        };
-        if each(page, count).await.is_err() || need_quorum == 0 || can_come > 0 {
-            return Ok(());
-        }
-        let left = many(need_quorum, "task");
-        Err(Error::NoQuorum(format!(
-            "the node reaches no quorum, so it cannot hand out the {left} left in queue {queue}"
-        )))
+        let Some(need_quorum) = count_if_all_need_quorum(&self.nodes, &self.args.queues).await else { return Ok(()) };
+        let (left, queues) = (many(need_quorum, "task"), &self.args.queues);
+        Err(Error::NoQuorum(format!("the node reaches no quorum, so it cannot hand out the {left} left in {queues}")))
     }
 
     /// Returns the error if waiting cannot help. With `--until-empty`, the worker does not wait forever.
@@ -303,26 +328,30 @@ impl Worker<'_> {
         Ok(())
     }
 
-    async fn is_empty(&self) -> bool {
-        let queue = self.args.queue.as_str();
-        let count = |client: Client| async move { client.queues().get(queue).await };
+    /// True if no further task can come to this worker. Fails if only a pause keeps tasks from it.
+    async fn has_finished(&self) -> Result<bool, Error> {
         // A running command may add tasks, or fail.
         if self.busy.get() > 0 {
-            return false;
+            return Ok(false);
         }
-        let Ok(counted) = self.nodes.each(DECISION_TIME, count).await else { return false };
-        let is_empty = counted.tasks.get(&TaskState::Pending).is_none_or(|pending| *pending == counted.stuck);
-        if is_empty && counted.stuck > 0 && !self.has_named_stuck.replace(true) {
-            let advice = format!("`folkmoot task ls --queue {queue} --state blocked` says why");
-            self.output.say(format!("{} cannot go on: {advice}", many(counted.stuck, "blocked task")));
+        let Some(left) = Leftovers::of(&self.nodes, &self.args.queues, &self.request.worker).await else {
+            return Ok(false);
+        };
+        if !left.notes.is_empty() && !self.has_named_leftovers.replace(true) {
+            left.notes.into_iter().for_each(|note| self.output.say(note));
         }
-        is_empty
+        // All other jobs wait for this one's turn, and would each ask the node again.
+        if self.args.jobs.is_none() {
+            self.turns.close();
+        }
+        left.pause.map_or(Ok(true), |pause| Err(Error::Nothing(pause)))
     }
 
     /// `api` is the address of the node that handed out the task.
     async fn work_on(&self, claim: &TaskClaim, api: &str, asked: Duration) -> Result<(), Error> {
         let id = claim.task.id.as_str();
         let held = &HeldTask::new(&self.nodes, api, claim);
+        let limit = TimeLimit::of(&claim.task);
         warn_of_writes(claim.writes_may_be_missing, self.output);
         let mut holding = Holding::of_task(held, asked, self.args.lease);
         // The state `running` only informs people, so an error does not matter.
@@ -330,11 +359,11 @@ impl Worker<'_> {
         let mut captured = Captured::default();
         let (ended, result) = match holding.refresh().await.is_ok() && self.stage() == Stage::Working {
             false => (Ended::GivenBack, Ok(())),
-            true => match self.run_command(claim, api, &holding, &mut captured).await {
+            true => match self.run_command(claim, api, &holding, limit, &mut captured).await {
                 Ok(outcome) if !holding.is_cancelled() && self.has_failed_in_stop(&outcome.ending).await => {
                     (Ended::GivenBack, Ok(()))
                 }
-                Ok(outcome) => self.evaluate(&outcome, &holding, &captured),
+                Ok(outcome) => self.evaluate(&outcome, &holding, limit, &captured),
                 Err(error) => (Ended::GivenBack, Err(error)),
             },
         };
@@ -382,12 +411,15 @@ impl Worker<'_> {
         TaskClaim { task, results, writes_may_be_missing, .. }: &TaskClaim,
         api: &str,
         holding: &Holding<'_>,
+        limit: TimeLimit,
         captured: &mut Captured,
     ) -> Result<JobOutcome, Error> {
         let stdout = pipe::pipe().map_err(cannot_start)?;
         let stderr = pipe::pipe().map_err(cannot_start)?;
         let results = (!results.is_empty()).then(|| results_file(results)).transpose().map_err(cannot_start)?;
         let node = self.connection.variables(&self.nodes, api);
+        let needs = &task.requires.needs;
+        let amount = |resource: &str| needs.0.get(resource).map(u64::to_string).unwrap_or_default();
         let job = Job {
             command: &self.args.command,
             variables: vec![
@@ -396,6 +428,9 @@ impl Worker<'_> {
                 (TASK_FENCING_TOKEN, holding.token().to_string()),
                 (ATTEMPT, task.attempt.to_string()),
                 (ATTEMPT_ID, task.attempt_id.clone().unwrap_or_default()),
+                (TASK_NEEDS, serde_json::json!(needs).to_string()),
+                (TASK_CPUS, amount("cpus")),
+                (TASK_MEMORY_MB, amount("memory_mb")),
                 (RESULTS_FILE, results.as_ref().map(|path| path.display().to_string()).unwrap_or_default()),
                 writes_variable(*writes_may_be_missing),
             ],
@@ -410,6 +445,7 @@ impl Worker<'_> {
             tokio::select! {
                 () = holding.cancelled() => Order::Stop,
                 () = self.stopping() => Order::Stop,
+                () = limit.reached() => Order::Stop,
             }
         });
         let run = pin!(job.run(holding, stop, self.output));
@@ -435,7 +471,13 @@ impl Worker<'_> {
     }
 
     /// Returns the report for the task, and the error if the worker cannot go on.
-    fn evaluate(&self, outcome: &JobOutcome, holding: &Holding<'_>, captured: &Captured) -> (Ended, Result<(), Error>) {
+    fn evaluate(
+        &self,
+        outcome: &JobOutcome,
+        holding: &Holding<'_>,
+        limit: TimeLimit,
+        captured: &Captured,
+    ) -> (Ended, Result<(), Error>) {
         let failed = |error: String| Ended::Failed { error, retry: true };
         let ended = match &outcome.ending {
             Ending::Exited(0) => match captured.result() {
@@ -448,6 +490,7 @@ impl Worker<'_> {
                 Ended::Failed { error, retry: !self.args.no_retry_on.contains(code) }
             }
             Ending::Signalled(signal) => failed(captured.error(format!("ended by signal {signal}"))),
+            Ending::Stopped if limit.is_reached() => failed(captured.error(TaskError::TimedOut(limit.ms).to_string())),
             Ending::Stopped if self.stage() == Stage::Stopping => Ended::GivenBack,
             Ending::Stopped => failed(format!("stopped: {}", outcome.loss())),
             Ending::NotStarted => {

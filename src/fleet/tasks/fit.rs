@@ -8,10 +8,22 @@ use std::collections::BTreeMap;
 
 use folkmoot_base::requirements::Requirements;
 use folkmoot_core::engine::Replica;
+use serde_json::Map;
 
 use super::TaskError;
 use crate::capacity::{self, Capacity};
 use crate::workers::{COLLECTION, Resources, Withheld, Worker, worker_of};
+
+/// The pending tasks of a queue, by the reason why they cannot come to a worker soon.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Unreachable {
+    /// They do not fit the worker.
+    pub unfit: u64,
+    /// They are due after the longest pause between two attempts.
+    pub delayed: u64,
+    /// They wait for a prerequisite that will not be done soon.
+    pub blocked: u64,
+}
 
 /// What a worker can offer to tasks.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +50,9 @@ impl Offer {
         };
         let names = own.hosts().chain([worker]).map(str::to_owned).collect();
         let host = own.hosts().filter_map(read).filter(|host| !host.automatic).max_by_key(|host| host.node.is_some());
+        // A host whose node does not report it can still have limits.
+        let has_limits = |id: &&str| replica.state().is_visible(&format!("{}/{id}", capacity::COLLECTION));
+        let host = host.or_else(|| own.hosts().find(has_limits).map(|id| worker_of(id, &Map::new(), true)));
         let Worker { id: pool, labels, capacity: declared, node, .. } = host.unwrap_or(own);
 
         let reservations = replica.view(&format!("{}/{pool}", capacity::COLLECTION));

@@ -22,8 +22,8 @@ use crate::handover;
 use crate::host::{Host, locked};
 use crate::leases::{Grant, LockError, read_lock, renew};
 
-/// A register has 64 KiB. A provisional result leaves room for the rest, so that the voters are sure to take it.
-const RESULT_BYTES_MAX: usize = 60 << 10;
+/// The size of a register. A result just below it may not fit either, which only its settlement finds out.
+const RESULT_BYTES_MAX: usize = 64 << 10;
 
 /// Names the attempt that a request is about. Either part is enough.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -203,6 +203,7 @@ impl<H: Host> Tasks<H> {
                 attempt.details.has_started = true;
                 self.keep_offline(id, attempt)?;
             }
+            (Err(error), Some(attempt)) if self.may_trust_lease(id, &attempt, &error) => {}
             (Err(error), _) => return Err(error),
         }
         self.get(id)
@@ -216,6 +217,7 @@ impl<H: Host> Tasks<H> {
             (Err(error), Some(attempt)) if self.may_answer_alone(id, &attempt, &error) => {
                 self.keep_offline(id, attempt)
             }
+            (Err(error), Some(attempt)) if self.may_trust_lease(id, &attempt, &error) => Ok(()),
             (checked, _) => checked,
         }
     }
@@ -304,8 +306,7 @@ impl<H: Host> Tasks<H> {
         }
         if !has_reported(attempt) {
             if matches!(ended, Ended::Done { result } if Value::encode_json(result).len() > RESULT_BYTES_MAX) {
-                // The voters may still take it under the lease, when they are back.
-                return Err(refusal.unwrap_or(TaskError::ResultTooLarge));
+                return Err(DecideError::TooLarge(address(id)?).into());
             }
             if !self.host.planted(Mutant::ReportUnsaved) || self.check_quorum().is_ok() {
                 self.save_report(id, attempt, ended)?;
@@ -397,6 +398,16 @@ impl<H: Host> Tasks<H> {
 
     fn may_go_without_voters(&self, refusal: &TaskError) -> bool {
         self.allows_provisional && lacks_voters(refusal)
+    }
+
+    /// True if this node lets the worker of an ordinary task go on, because the voters have been silent for less than
+    /// its lease. Otherwise a refused progress would end work that can still finish in time.
+    fn may_trust_lease(&self, id: &str, attempt: &Attempt, refusal: &TaskError) -> bool {
+        let silent_ms = locked(self.host.offline_state()).no_quorum_for_ms(self.host.now().mono_ms());
+        self.may_go_without_voters(refusal)
+            && attempt.outcome == Outcome::Running
+            && silent_ms.unwrap_or_default() < attempt.details.lease_ms
+            && self.decided(id).is_ok_and(|task| task.is_held_by(attempt))
     }
 
     /// True if this node accepts a start or a progress that the voters have not. After a partition, they know nothing

@@ -173,9 +173,6 @@ pub enum TaskError {
     /// The error text exceeds its size limit.
     #[error("the error text of a failed task can have at most {ERROR_MAX} bytes")]
     TooLong,
-    /// The result may not fit beside the other decided fields, and the voters cannot be asked.
-    #[error("a result that is reported without the lease of a quorum can have 60 KiB: put the data into a document")]
-    ResultTooLarge,
     /// The attempt of the request no longer has this task.
     #[error("this attempt no longer has task `{0}`: it has ended, or the task has gone on without it. Stop the work")]
     Superseded(String),

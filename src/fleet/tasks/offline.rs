@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::attempts::own_name;
 use super::queue_index::Pick;
 use super::workflow::address;
-use super::{Attempt, Claim, OFFLINE, Outcome, TaskError, Tasks, retention, task};
+use super::{Attempt, Claim, OFFLINE, Outcome, Task, TaskError, Tasks, retention, task};
 use crate::host::{Host, locked};
 use crate::leases::Grant;
 use crate::write::check_fence;
@@ -49,6 +49,10 @@ impl OfflineState {
         self.no_quorum_since_ms = since_ms;
     }
 
+    pub(super) fn no_quorum_for_ms(&self, now_ms: u64) -> Option<u64> {
+        self.no_quorum_since_ms.map(|since_ms| now_ms.saturating_sub(since_ms))
+    }
+
     pub(super) fn note_contact(&mut self, id: &str, attempt_id: &str, now_ms: u64) {
         self.contacts_ms.insert((id.to_owned(), attempt_id.to_owned()), now_ms);
     }
@@ -64,8 +68,8 @@ impl<H: Host> Tasks<H> {
     pub fn works_offline(&self) -> bool {
         let now = self.host.now();
         let wait = if self.host.planted(Mutant::OfflineAtOnce) { Duration::ZERO } else { OFFLINE_AFTER };
-        let since_ms = locked(self.host.offline_state()).no_quorum_since_ms;
-        since_ms.is_some_and(|since_ms| now.mono_ms() >= since_ms + wait.as_millis() as u64)
+        let lasted_ms = locked(self.host.offline_state()).no_quorum_for_ms(now.mono_ms());
+        lasted_ms >= Some(wait.as_millis() as u64)
             && self.host.read_replica(|it| !it.membership().has_quorum() && it.membership().is_up_to_date(now))
             && !self.host.planted(Mutant::NeverOffline)
     }
@@ -125,8 +129,7 @@ impl<H: Host> Tasks<H> {
     /// Gives up the attempts of offline tasks whose workers have been silent for a lease, where no voter sees their
     /// renewals. Returns false if no offline task is running.
     pub(crate) fn give_up_silent_workers(&self) -> bool {
-        let ids = self.with_index(|index| Vec::from_iter(index.running_offline().map(str::to_owned)));
-        let timed = self.timed_attempts(&ids);
+        let timed = self.timed_attempts();
         let now_ms = self.host.now().mono_ms();
         let mut silent = Vec::new();
         let mut state = locked(self.host.offline_state());
@@ -146,12 +149,12 @@ impl<H: Host> Tasks<H> {
                 Err(error) => tracing::debug!(task = id, %error, "left as it is"),
             }
         }
-        !ids.is_empty()
+        self.with_index(|index| index.running_offline().next().is_some())
     }
 
     /// The running attempts whose leases this node must time. It times its own workers, unless the voters do. It never
     /// takes over from a node that it cannot reach, unless it is a voter with a quorum.
-    fn timed_attempts(&self, ids: &[String]) -> Vec<(String, Attempt)> {
+    fn timed_attempts(&self) -> Vec<(String, Attempt)> {
         let now = self.host.now();
         let (here, reached, has_quorum, speaks_for_cluster) = self.host.read_replica(|replica| {
             let membership = replica.membership();
@@ -159,14 +162,30 @@ impl<H: Host> Tasks<H> {
             let speaks = is_voter && membership.is_up_to_date_with_quorum(now);
             (own_name(replica), reached_hosts(replica), membership.has_quorum(), speaks)
         });
-        let is_timed = |attempt: &Attempt| match &attempt.host {
-            host if *host == here => attempt.provisional || !has_quorum,
-            host => attempt.provisional && speaks_for_cluster && host.as_ref().is_none_or(|it| !reached.contains(it)),
+        let is_timed = |host: &String, is_provisional: bool| match Some(host) == here.as_ref() {
+            true => is_provisional || !has_quorum,
+            false => is_provisional && speaks_for_cluster && !reached.contains(host),
         };
-        let tasks = ids.iter().filter_map(|id| self.decided(id).ok());
-        let attempts = tasks.flat_map(|task| task.attempts.into_iter().map(move |attempt| (task.id.clone(), attempt)));
-        attempts.filter(|(_, attempt)| attempt.outcome == Outcome::Running && is_timed(attempt)).collect()
+        // Most running tasks are no business of this node, and are not read.
+        let ids = self.with_index(|index| {
+            let running = index.running_offline();
+            let timed = running.filter(|(id, hosts)| hosts.iter().any(|host| is_timed(host, index.is_unsettled(id))));
+            Vec::from_iter(timed.map(|(id, _)| id.to_owned()))
+        });
+        let mut timed = Vec::new();
+        for task in ids.iter().filter_map(|id| self.decided(id).ok()) {
+            let running = task.attempts.iter().filter(|attempt| runs_offline(&task, attempt));
+            let attempts = running.filter(|it| it.host.as_ref().is_some_and(|host| is_timed(host, it.provisional)));
+            timed.extend(attempts.map(|attempt| (task.id.clone(), attempt.clone())));
+        }
+        timed
     }
+}
+
+/// True if the attempt runs, and may do so without a lease from the voters. An ordinary task has such an attempt if it
+/// has got the id of an offline task, which a node without a quorum still worked on.
+pub(super) fn runs_offline(task: &Task, attempt: &Attempt) -> bool {
+    attempt.outcome == Outcome::Running && (task.offline || attempt.provisional)
 }
 
 /// The nodes that could hand out the tasks of one queue on this side of a partition.

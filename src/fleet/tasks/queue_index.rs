@@ -2,6 +2,7 @@
 //! counts and lists read no more tasks than they return.
 
 mod picking;
+mod reach;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,7 @@ use self::picking::{PassedOver, ReadyTasks, Shape};
 pub(super) use self::picking::{Pick, Wish};
 use super::admissions::Admissions;
 use super::metrics::QueueMetrics;
+use super::offline::runs_offline;
 use super::prerequisites::{DependencyGraph, Edges, PrerequisiteCounts, PrerequisiteState};
 use super::tally::AttemptTally;
 use super::workflow::read;
@@ -92,8 +94,8 @@ pub struct QueueIndex {
     pub metrics: QueueMetrics,
     /// Tasks with a provisional entry. The value is true if its attempt has ended, so that the voters can settle it.
     unsettled: BTreeMap<String, bool>,
-    /// Offline tasks with a running attempt, which need not be the one that holds the task.
-    running_offline: BTreeSet<String>,
+    /// Tasks with attempts that run offline, and the members that serve these. A duplicate can outlast its task.
+    running_offline: BTreeMap<String, Vec<String>>,
     /// Tasks that a partition may have harmed, and that have changed since this node last recorded them.
     remarkable: BTreeSet<String>,
 }
@@ -164,9 +166,20 @@ impl QueueIndex {
         self.tasks.get(id).is_some_and(|task| task.is_provisional)
     }
 
-    /// True if the index has this task, and it goes on without a quorum.
-    pub fn is_offline(&self, id: &str) -> bool {
-        self.tasks.get(id).is_some_and(|task| task.is_offline)
+    /// True if the index has this task, and it can finish without a quorum. That is so for an offline task, unless it
+    /// waits to be cancelled, or for a prerequisite that is no offline task.
+    pub fn can_finish_offline(&self, id: &str) -> bool {
+        let is_offline = |id: &str| self.tasks.get(id).is_some_and(|task| task.is_offline);
+        let mut awaited = self.graph.prerequisites_of(id);
+        is_offline(id)
+            && !self.cancel_requested.contains(id)
+            && awaited.all(|other| is_offline(other) || self.prerequisite_state(other) != PrerequisiteState::Open)
+    }
+
+    /// What a pending task waits for, besides its prerequisites.
+    pub fn queue_and_requirements_if_pending(&self, id: &str) -> Option<(String, Arc<Requirements>)> {
+        let task = self.tasks.get(id).filter(|task| task.state == TaskState::Pending)?;
+        Some((task.queue.clone(), task.requires.clone()))
     }
 
     /// True if the index remembers nothing about any task.
@@ -310,8 +323,10 @@ impl QueueIndex {
         if let Some(has_ended) = unsettled.map(|attempt| attempt.outcome != Outcome::Running).max() {
             self.unsettled.insert(id.to_owned(), has_ended);
         }
-        if task.offline && task.attempts.iter().any(|attempt| attempt.outcome == Outcome::Running) {
-            self.running_offline.insert(id.to_owned());
+        let running = task.attempts.iter().filter(|attempt| runs_offline(task, attempt));
+        let hosts = Vec::from_iter(running.filter_map(|attempt| attempt.host.clone()));
+        if !hosts.is_empty() {
+            self.running_offline.insert(id.to_owned(), hosts);
         }
     }
 
@@ -443,6 +458,13 @@ impl QueueIndex {
         self.queues.iter_mut().map(|(queue, pending)| pending.activity(queue, now_ms, &self.tasks)).collect()
     }
 
+    /// Like [`QueueActivity::waiting_ms`], without the tasks whose requirements are among the `unfit` ones.
+    pub fn waiting_ms_without(&self, queue: &str, unfit: &BTreeSet<Requirements>, now_ms: u64) -> Option<u64> {
+        let mut ready = self.queues.get(queue)?.oldest(TaskState::Pending);
+        let (since_ms, _) = ready.find(|(_, id)| !unfit.contains(&self.tasks[*id].requires))?;
+        Some(now_ms.saturating_sub_signed(since_ms))
+    }
+
     /// The activity of one queue.
     pub fn activity_of(&mut self, queue: &str, now_ms: u64) -> QueueActivity {
         self.queues.get_mut(queue).unwrap_or(&mut IndexedQueue::default()).activity(queue, now_ms, &self.tasks)
@@ -523,8 +545,8 @@ impl QueueIndex {
         ids
     }
 
-    pub(super) fn running_offline(&self) -> impl Iterator<Item = &str> {
-        self.running_offline.iter().map(String::as_str)
+    pub(super) fn running_offline(&self) -> impl Iterator<Item = (&str, &[String])> {
+        self.running_offline.iter().map(|(id, hosts)| (id.as_str(), hosts.as_slice()))
     }
 
     /// Removes and returns tasks whose [evidence] may be out of date.

@@ -12,6 +12,7 @@ use folkmoot_core::engine::session::SessionToken;
 use serde_json::Value as Json;
 
 use super::{Attempt, Ended, Outcome, Task, TaskError, TaskState, Tasks, task};
+use crate::deciding::DecideError;
 use crate::host::Host;
 
 /// How far a settlement has got.
@@ -32,7 +33,12 @@ impl<H: Host> Tasks<H> {
                 return Ok(Settlement::AwaitsPrerequisite);
             };
             if attempt.provisional && !self.host.planted(Mutant::ReportDropped) {
-                self.decide_on(id, &attempt).await?;
+                match self.decide_on(id, &attempt).await {
+                    Err(TaskError::Decide(cause @ DecideError::TooLarge(_))) => {
+                        self.decide_on(id, &unstorable(&attempt, &cause)).await?;
+                    }
+                    decided => decided?,
+                }
             }
             // The worker has left its node for one with a quorum, or else the voters will notice the loss themselves.
             if attempt.outcome == Outcome::Lost && self.decided(id)?.is_held_by(&attempt) {
@@ -79,6 +85,14 @@ impl<H: Host> Tasks<H> {
         attempt.input_lost &= !self.host.planted(Mutant::InputLossUnflagged);
         Some(attempt)
     }
+}
+
+/// The failure that stands for a success whose result the voters cannot store. Another attempt would only repeat it.
+fn unstorable(attempt: &Attempt, cause: &DecideError) -> Attempt {
+    let error = Some(format!("the work is done, but its result cannot be stored: {cause}"));
+    let mut failure = Attempt { outcome: Outcome::Failed, error, result: None, ..attempt.clone() };
+    failure.details.is_final = true;
+    failure
 }
 
 /// The ended attempts that await their settlement. Successes come first, so that the task never fails on its way there.

@@ -381,6 +381,15 @@ impl<H: Host> Tasks<H> {
         Ok(task)
     }
 
+    /// Cancels a pending task by a decision alone. So it fails without a quorum, and leaves no request behind.
+    pub async fn cancel_pending(&self, id: &str) -> Result<(), TaskError> {
+        // An attempt may go on without the voters.
+        if self.with_index(|index| index.is_unsettled(id)) {
+            return Err(TaskError::Contended(id.to_owned()));
+        }
+        self.decide(id, task::cancel).await.map(drop)
+    }
+
     /// Follows the request to cancel a pending task, unless a retry has taken it back.
     pub async fn cancel_if_requested(&self, id: &str) -> Result<Task, TaskError> {
         self.settle(id).await?;

@@ -18,8 +18,10 @@ const EVERY: Duration = Duration::from_millis(500);
 
 const LEASED: &[&str] = &[COLLECTION, vms::COLLECTION];
 
-/// The maximum number of tasks that a voter requeues or cancels in one round.
+/// The maximum number of tasks that a voter requeues in one round.
 const TIDIED_MAX: usize = 64;
+/// The same for cancellations. Somebody may have cancelled a whole queue without a quorum.
+const CANCELLED_MAX: usize = 32 * DECIDED_AT_ONCE;
 
 pub(super) async fn handle_expired_leases<H: UpkeepHost>(host: H) {
     let tasks = Tasks::on(host.clone());
@@ -43,11 +45,7 @@ pub(super) async fn handle_expired_leases<H: UpkeepHost>(host: H) {
 /// requested its cancellation. This voter has had its quorum for the time `with_quorum`.
 async fn requeue_or_cancel_tasks<H: Host>(tasks: &Tasks<H>, with_quorum: Duration) {
     let host = &tasks.host;
-    for id in at_first_voter(tasks, |index, _| index.cancel_requested().take(TIDIED_MAX).map(str::to_owned).collect()) {
-        if let Err(error) = tasks.cancel_if_requested(&id).await {
-            tracing::debug!(task = id, %error, "not cancelled yet");
-        }
-    }
+    follow_requests_to_cancel(tasks).await;
     // Each voter does this, because the first one may be off. It is rare.
     let limit = if host.read_replica(is_voter) { DECIDED_AT_ONCE } else { 0 };
     let reused: Vec<_> = tasks.with_index(|index| index.with_leftovers().take(limit).map(str::to_owned).collect());
@@ -68,6 +66,22 @@ async fn requeue_or_cancel_tasks<H: Host>(tasks: &Tasks<H>, with_quorum: Duratio
             Ok(task) => tracing::warn!(task = id, state = %task.state, "the lease of the task's worker ran out"),
             // The worker renewed in time, another voter was faster, or the lock belongs to no task.
             Err(error) => tracing::debug!(task = id, %error, "left as it is"),
+        }
+    }
+}
+
+async fn follow_requests_to_cancel<H: Host>(tasks: &Tasks<H>) {
+    let requested =
+        at_first_voter(tasks, |index, _| index.cancel_requested().take(CANCELLED_MAX).map(str::to_owned).collect());
+    let end = tasks.host.monotonic_now() + EVERY;
+    for ids in requested.chunks(DECIDED_AT_ONCE) {
+        let outcomes = join_all(ids.iter().map(|id| tasks.cancel_if_requested(id))).await;
+        for (id, error) in ids.iter().zip(outcomes).filter_map(|(id, outcome)| Some((id, outcome.err()?))) {
+            tracing::debug!(task = id, %error, "not cancelled yet");
+        }
+        // On slow links, the expired leases must not wait for all of these.
+        if tasks.host.monotonic_now() >= end {
+            return;
         }
     }
 }

@@ -18,6 +18,7 @@ use crate::data::import::ImportError;
 use crate::data::write::decision::DecideError;
 
 use crate::Error;
+use crate::fleet::tasks::Tasks;
 use crate::runtime::metrics::{Metric, gauge, labelled};
 
 /// The maximum number of workers that the metric `folkmoot_capacity_void` covers. More workers would slow down a
@@ -38,7 +39,7 @@ impl Capacities {
     /// Capacities that this version cannot read are left out.
     pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<contract::Capacity>, Option<String>), Error> {
         let (all, next) = self.list_usage(after, limit)?;
-        Ok((all.into_iter().map(report_of).collect(), next))
+        Ok((all.into_iter().map(|capacity| report_of(&self.0.host, capacity)).collect(), next))
     }
 
     pub(crate) fn list_usage(
@@ -68,14 +69,14 @@ impl Capacities {
             }
             read => read,
         };
-        Ok(report_of(capacity?))
+        Ok(report_of(&self.0.host, capacity?))
     }
 
     /// Asks a quorum to set the limits of a worker. They must cover the reservations, and the rights of the nodes that
     /// cannot be reached. The other nodes give back what they do not use.
     pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<contract::Capacity, Error> {
         self.decide_limits(worker, limits).await?;
-        Ok(report_of(self.read(worker)?))
+        Ok(report_of(&self.0.host, self.read(worker)?))
     }
 
     pub(crate) async fn decide_limits(&self, worker: &str, limits: &Amounts) -> Result<Escrow, CapacityError> {
@@ -148,13 +149,14 @@ impl Capacities {
     }
 }
 
-fn report_of(capacity: Capacity) -> contract::Capacity {
+fn report_of(node: &DataNode, capacity: Capacity) -> contract::Capacity {
+    let tasks = Amounts::from_iter(Tasks::of(node).0.with_index(|index| index.used_by_tasks(&capacity.worker)).0);
     let (placements, void) = capacity.placements();
-    let free = capacity.escrow.free();
-    let used = capacity.used();
+    let free = capacity.escrow.free().minus(&tasks);
+    let used = capacity.used().plus(&tasks);
     let Capacity { worker, escrow, stale, .. } = capacity;
     let rights = escrow.rights.into_iter().map(|(replica, right)| (replica, right.amounts)).collect();
-    contract::Capacity { worker, limits: escrow.limits, free, used, rights, placements, void, stale }
+    contract::Capacity { worker, limits: escrow.limits, free, used, tasks, rights, placements, void, stale }
 }
 
 #[cfg(test)]

@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 
 use folkmoot_contract::base::error::{Error, ErrorKind};
 use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_contract::{QueueCancel, QueueCancelled, host_name};
 use folkmoot_core::document::Address;
 use folkmoot_core::query::Filter;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::leases::{HostRenewer, LockError, NotRenewed, Renewer};
-use folkmoot_fleet::tasks::{self, Ended, Hold, TaskError, TaskSpec, TaskState, check_worker};
+use folkmoot_fleet::tasks::{self, Ended, Hold, QueueChange, TaskError, TaskSpec, TaskState, check_worker};
 use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_handles::backend::{
     self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Renewal, Reply, SearchPage, Stored, Write,
@@ -217,9 +218,18 @@ impl Backend for Embedded {
         })
     }
 
+    fn set_queue<'a>(&'a self, queue: &'a str, change: QueueChange) -> Reply<'a, ()> {
+        Box::pin(async move { Ok(RawQueue::of(&self.0, queue).set(change).await.map(drop)?) })
+    }
+
+    fn cancel_tasks<'a>(&'a self, queue: &'a str, request: &'a QueueCancel) -> Reply<'a, QueueCancelled> {
+        Box::pin(async move { Ok(RawQueue::of(&self.0, queue).cancel(request).await?) })
+    }
+
     fn claim<'a>(
         &'a self,
         queue: &'a str,
+        others: &'a [String],
         options: &'a WorkOptions,
         wait: Duration,
         caller: Caller,
@@ -229,7 +239,7 @@ impl Backend for Embedded {
             self.0.check_intact()?;
             host.iter().chain([worker]).try_for_each(|name| check_worker(name))?;
             note_contact(&self.0, worker, host.as_deref());
-            let queue = RawQueue::of(&self.0, queue).allowing_provisional(true);
+            let queue = RawQueue::of(&self.0, queue).and(others.to_vec()).allowing_provisional(true);
             let claim = queue.claim_unless(worker, *lease, wait, caller.left()).await?;
             Ok(match (claim, queue.withheld(worker)) {
                 (Some(claim), _) => NextTask::Claimed(Box::new(claimed(&self.0, claim))),
@@ -242,7 +252,8 @@ impl Backend for Embedded {
 
 /// The requests of a worker also count as its heartbeats.
 pub(super) fn note_contact(node: &DataNode, worker: &str, host: Option<&str>) {
-    record_implicit_heartbeat(node, ImplicitHeartbeat { worker, host, node: None, may_write: true });
+    let own_name = host.filter(|host| Some(*host) == host_name()).map(|_| node.name());
+    record_implicit_heartbeat(node, ImplicitHeartbeat { worker, host, node: own_name, may_write: true });
 }
 
 fn written(receipt: Receipt) -> Written {

@@ -12,11 +12,13 @@ pub mod knowledge;
 
 pub(crate) mod messages;
 pub(crate) mod presence;
+mod queue_backlog;
 pub(crate) mod services;
 mod standbys;
 
 mod task_waits;
 pub mod tasks;
+pub(crate) mod unfit_tasks;
 mod vm_status;
 pub(crate) mod vms;
 mod worker_figures;

@@ -8,8 +8,10 @@ use folkmoot_contract::{AWAIT_ROUND_MS, StallReports};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::{self, Blocker, TaskState};
 
-use super::tasks::Tasks;
+use super::tasks::{RawQueue, Tasks};
+use super::unfit_tasks::FitCheck;
 use crate::Error;
+use crate::data::requester::Requester;
 use crate::data::watch::{WatchError, WatchRegistration};
 use crate::runtime::watchers::WatchInterest;
 
@@ -69,17 +71,37 @@ impl Tasks {
     #[doc(hidden)]
     pub fn stalled(&self, ids: &BTreeSet<String>, may_read: impl Fn(&String) -> bool) -> BTreeMap<String, String> {
         let has_quorum = self.0.host.read_replica(|replica| replica.membership().check_quorum().is_ok());
+        let mut stalled = self.unwanted(ids);
         self.0.with_index(|index| {
             let blockers = index.root_blockers(ids.iter().map(String::as_str));
             let reason = |id: &str| match blockers.get(id) {
                 // Without a quorum, the node may not have heard of a retry.
-                _ if !has_quorum && !index.is_offline(id) => Some(NO_QUORUM.to_owned()),
+                _ if !has_quorum && !index.can_finish_offline(id) => Some(NO_QUORUM.to_owned()),
                 Some(blocker) => may_read(&blocker.id).then(|| advice(blocker)),
                 None => None,
             };
             let unfinished = ids.iter().filter(|id| !index.is_finished(id));
-            unfinished.filter_map(|id| Some((id.clone(), reason(id)?))).collect()
-        })
+            stalled.extend(unfinished.filter_map(|id| Some((id.clone(), reason(id)?))));
+        });
+        stalled
+    }
+
+    /// The pending tasks that no worker will get, each with the reason.
+    fn unwanted(&self, ids: &BTreeSet<String>) -> BTreeMap<String, String> {
+        let node = self.0.host.with_requester(Requester::default());
+        let mut check = FitCheck::of(&node);
+        let reason = |id: &String| {
+            let (queue, wanted) = self.0.with_index(|index| index.queue_and_requirements_if_pending(id))?;
+            let reason = match check.reason(&wanted) {
+                Some(unfit) => format!("{unfit}. Start such a worker, or declare it with `folkmoot worker update`"),
+                None if RawQueue::of(&node, &queue).is_paused() => {
+                    format!("its queue {queue} is paused. Go on with `folkmoot queue resume`")
+                }
+                None => return None,
+            };
+            Some((id.clone(), reason))
+        };
+        ids.iter().filter_map(reason).collect()
     }
 
     /// The ids of which this node has no task.

@@ -25,6 +25,7 @@ use futures::future::join_all;
 use serde_json::Value as Json;
 
 use super::embedded;
+use super::unfit_tasks::FitCheck;
 use crate::data::DataNode;
 use crate::data::read::{paginate, resolve_copies};
 use crate::data::requester::Requester;
@@ -210,8 +211,13 @@ impl Tasks {
                 .filter(|task| filter.state.is_none_or(|state| task.state == state))
                 .filter(|task| filter.queue.is_none_or(|queue| task.queue == queue));
             let (page, last) = paginate(listed, limit, |task| &task.id);
-            (page, last.or(next))
+            let mut check = FitCheck::of(node);
+            (page.into_iter().map(|task| check.add_to(task)).collect(), last.or(next))
         })?)
+    }
+
+    fn with_fit(&self, task: Task) -> Task {
+        FitCheck::of(&self.0.host.with_requester(Requester::default())).add_to(task)
     }
 
     async fn retry_unless_cancelled(&self, id: &str) -> Result<Task, TaskError> {
@@ -316,12 +322,12 @@ impl Tasks {
 impl Tasks {
     /// The task as this node knows it.
     pub fn get(&self, id: &str) -> Result<Task, Error> {
-        Ok(self.0.get(id)?)
+        Ok(self.with_fit(self.0.get(id)?))
     }
 
     /// Like [`Tasks::get`], but if the task has just finished, waits up to 4 s for what its worker has written.
     pub async fn get_with_writes(&self, id: &str) -> Result<Task, Error> {
-        Ok(self.0.get_with_writes(id).await?)
+        Ok(self.with_fit(self.0.get_with_writes(id).await?))
     }
 
     /// Cancels a task. A pending task is cancelled at once, or as soon as a quorum is reachable. A claimed or running

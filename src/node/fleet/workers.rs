@@ -11,6 +11,7 @@ use folkmoot_core::document::{Address, AddressError, Edit};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::capacity::Amounts;
 use folkmoot_fleet::presence::PresenceFields;
+use folkmoot_fleet::tasks::fit::Offer;
 use folkmoot_fleet::upkeep::free_worker_name;
 pub use folkmoot_fleet::upkeep::workers::record_implicit_heartbeat;
 use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
@@ -91,6 +92,11 @@ impl Workers {
         update(None, spec)?;
         free_worker_name(&self.node, id, false).await?;
         self.without_figures(id)?;
+        // The update would register the worker, and tasks would no longer count against its host.
+        let Offer { pool, capacity, .. } = self.node.read_replica(|replica| Offer::of(replica, id));
+        if pool != id && !capacity.is_empty() {
+            return Err(WorkerError::SharesHost(pool).into());
+        }
         self.change_limits(id, spec).await?;
         self.edit(id, |worker| update(Some(worker), spec)).await
     }

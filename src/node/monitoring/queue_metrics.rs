@@ -1,16 +1,27 @@
 //! The series about the queues of tasks. [`folkmoot_fleet::tasks::metrics`] chooses the queues that they name.
 
+use std::collections::BTreeSet;
+
 use folkmoot_fleet::tasks::TaskState;
 use folkmoot_fleet::tasks::metrics::{QueueFigures, QueueReport, TaskTimes};
 
 use crate::data::DataNode;
-use crate::fleet::tasks::Tasks;
+use crate::fleet::tasks::{RawQueue, Tasks};
+use crate::fleet::unfit_tasks::FitCheck;
 use crate::runtime::metrics::{Metric, MetricKind, gauge, labelled};
 
 pub(super) fn queue_metrics(node: &DataNode) -> Vec<Metric> {
     let tasks = Tasks::of(node);
-    let activity = tasks.activity().unwrap_or_default();
+    let mut activity = tasks.activity().unwrap_or_default();
     let now_ms = node.now().mono_ms();
+    // People scale their workers by the wait, so it leaves out the tasks that more workers would not help.
+    let mut unfit = tasks.0.with_index(|index| BTreeSet::from_iter(index.requirements().cloned()));
+    let mut check = FitCheck::of(node);
+    unfit.retain(|wanted| check.reason(wanted).is_some());
+    for queue in activity.iter_mut().filter(|queue| queue.waiting_ms.is_some()) {
+        let waiting_ms = tasks.0.with_index(|index| index.waiting_ms_without(&queue.queue, &unfit, now_ms));
+        queue.waiting_ms = waiting_ms.filter(|_| !RawQueue::of(node, &queue.queue).is_paused());
+    }
     let QueueReport { queues, unnamed } = tasks.0.with_index(|index| index.metrics.report(&activity, now_ms));
     let count = |figures: &QueueFigures, state| figures.depth.get(&state).copied().unwrap_or_default();
 

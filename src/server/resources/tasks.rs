@@ -1,13 +1,12 @@
 //! `/v1/tasks` and `/v1/queues`: manages tasks. A task has one worker at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use folkmoot_contract::{
-    AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, PROVISIONAL, QueueClaim, QueueClaimRequest, QueueDiscarded,
-    QueueRetried, QueueRetry, QueueView, Queues, Role, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack,
-    TaskHold, TaskPage, TaskProgress, TaskPushed, TaskRenewed, TaskResult,
+    AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, PROVISIONAL, QueueCancel, QueueCancelled, QueueClaim,
+    QueueClaimRequest, QueueDiscarded, QueueRetried, QueueRetry, QueueView, Queues, Role, TaskClaim, TaskClaimRequest,
+    TaskFailure, TaskGivenBack, TaskHold, TaskPage, TaskProgress, TaskPushed, TaskRenewed, TaskResult,
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::host::{Host, either};
@@ -57,13 +56,13 @@ const BLOCKED: &str = "blocked";
 
 static PREFIX: Parameter = Parameter::text("prefix", ID_BYTES_MAX, "Only tasks whose id starts with this text.");
 static QUEUE: Parameter = Parameter::text("queue", NAME_MAX, "Only tasks of this queue.");
+static WORKER: Parameter =
+    Parameter::text("worker", NAME_MAX, "Sets `out_of_reach` if no pending task can come to this worker soon.");
 static STATE: Parameter = Parameter::one_of(
     "state",
     &["pending", BLOCKED, "claimed", "running", "done", "failed", "cancelled"],
     "Only tasks in this state. `blocked` selects the pending tasks that wait for a prerequisite.",
 );
-
-static HOST_NAME: LazyLock<Option<String>> = LazyLock::new(|| sysinfo::System::host_name().ok());
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/tasks", "listTasks", list)
@@ -165,7 +164,8 @@ pub(crate) fn operations(api: &mut Operations) {
         .description("Lists the queues that have tasks or settings, in the order of their names.");
     api.on("GET /v1/queues/{queue}", "readQueue", queue)
         .needs(Role::Read, Subject::Collection(tasks::COLLECTION))
-        .description("Counts the tasks of a queue in each state, as this node knows them.");
+        .description("Counts the tasks of a queue in each state, as this node knows them.")
+        .takes(&[&WORKER]);
     api.on("PATCH /v1/queues/{queue}", "updateQueue", update_queue)
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
         .honours_key()
@@ -181,6 +181,13 @@ pub(crate) fn operations(api: &mut Operations) {
              After an error, some tasks may have been retried.",
         )
         .problems_of(DECIDES);
+    api.on("POST /v1/queues/{queue}/cancel", "cancelQueue", cancel_queue)
+        .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
+        .description(
+            "Cancels up to 1,024 unfinished tasks, and tells their workers to stop. Repeat the request with `after` \
+             until `next` is null. It needs no quorum. After an error, some tasks may have been cancelled.",
+        )
+        .problems_of(WRITES);
     api.on("POST /v1/queues/{queue}/discard", "discardFailedTasks", discard_failed)
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
         .description(
@@ -324,7 +331,7 @@ async fn claim(
 pub(super) fn note_contact(req: &ApiRequest, worker: &str, host: Option<&str>) {
     let may_write = req.caller.has_document(&format!("{}/{worker}", workers::COLLECTION));
     // A program in a container can reach the node's socket, and still names another host.
-    let node = req.own_node().filter(|_| host.is_some() && host == HOST_NAME.as_deref());
+    let node = req.own_node().filter(|_| host.is_some() && host == folkmoot_contract::host_name());
     record_implicit_heartbeat(req.node.data(), ImplicitHeartbeat { worker, host, node, may_write });
 }
 
@@ -446,6 +453,7 @@ fn counted(req: &ApiRequest, activity: QueueActivity) -> HandlerResult<QueueView
         waiting_ms,
         offline,
         paused,
+        out_of_reach: None,
         retention,
     })
 }
@@ -456,7 +464,9 @@ async fn queues(req: ApiRequest) -> HandlerResult<Queues> {
 }
 
 async fn queue(req: ApiRequest) -> HandlerResult<QueueView> {
-    counted(&req, RawQueue::of(req.node.data(), req.name()).activity()?)
+    let queue = RawQueue::of(req.node.data(), req.name());
+    let out_of_reach = req.params.text(&WORKER).and_then(|worker| queue.out_of_reach(worker));
+    Ok(QueueView { out_of_reach, ..counted(&req, queue.activity()?)? })
 }
 
 async fn update_queue(req: ApiRequest, change: QueueChange) -> HandlerResult<Receipt> {
@@ -466,6 +476,11 @@ async fn update_queue(req: ApiRequest, change: QueueChange) -> HandlerResult<Rec
 async fn retry_queue(req: ApiRequest, QueueRetry { after }: QueueRetry) -> HandlerResult<QueueRetried> {
     req.wait_for_others().await?;
     Ok(RawQueue::of(req.node.data(), req.name()).retry_failed(after.as_deref()).await?)
+}
+
+async fn cancel_queue(req: ApiRequest, request: QueueCancel) -> HandlerResult<QueueCancelled> {
+    req.wait_for_others().await?;
+    Ok(RawQueue::of(req.node.data(), req.name()).cancel(&request).await?)
 }
 
 async fn discard_failed(req: ApiRequest, QueueRetry { after }: QueueRetry) -> HandlerResult<QueueDiscarded> {

@@ -289,8 +289,12 @@ async fn a_queue_fires_while_its_tasks_wait_for_a_cancelled_prerequisite() {
         run(node, line).await;
     }
     assert!(follow(node, &firing(node, &["queue_stuck q"], 93).await[0]).await.contains("blocked by a"));
-    run(node, "task cancel b").await;
+    run(node, "queue pause q").await;
     all_end(node, 1).await;
+    run(node, "queue resume q").await;
+    firing(node, &["queue_stuck q"], 93).await;
+    run(node, "task cancel b").await;
+    all_end(node, 2).await;
 }
 
 #[tokio::test]

@@ -86,12 +86,19 @@ async fn a_task_remembers_who_tried_it_where_and_when_and_a_success_keeps_the_ea
 async fn a_report_without_a_quorum_survives_a_crash_and_counts_after_the_heal() {
     let mut cluster = Cluster::voting(3).await;
     let http = cluster[2].http.clone();
-    for id in ["done", "failed"] {
+    for id in ["done", "failed", "huge"] {
         http.post(&format!("/v1/tasks/{id}"), json!({})).await.ok();
     }
     let [done, failed] = [claim(&http, "done", "ash", LONG_MS).await, claim(&http, "failed", "ash", LONG_MS).await];
+    let huge = claim(&http, "huge", "ash", LONG_MS).await;
     cut_off_last(&cluster).await;
 
+    // Work that can still finish within its lease is not held up.
+    alone(&http, "POST", "done/start", json!({ "token": done["token"] })).await.ok();
+    alone(&http, "POST", "done/progress", json!({ "token": done["token"], "progress": 50 })).await.ok();
+    // The second result fits a register by itself, but not beside the other fields.
+    assert!(complete(&http, &huge, json!("y".repeat(66_000))).await.json()["detail"].to_string().contains("64 KiB"));
+    complete(&http, &huge, json!("y".repeat(65_500))).await.ok();
     let report = json!({ "token": done["token"], "result": 7 });
     http.post("/v1/tasks/done/complete", report.clone()).await.refused(503, "no-quorum");
     alone(&http, "PUT", "done/claim", json!({ "token": done["token"] })).await.refused(503, "no-quorum");
@@ -109,6 +116,8 @@ async fn a_report_without_a_quorum_survives_a_crash_and_counts_after_the_heal() 
     let task = settled(&cluster, "done", 1).await;
     assert_eq!((&task["result"], &task["attempt"], &task["provisional"]), (&json!(7), &json!(1), &json!(false)));
     cluster[0].http.shows("/v1/tasks/failed", |task| task["state"] == "failed" && task["error"] == "no").await;
+    let says_why = |task: &Value| task["state"] == "failed" && task["error"].to_string().contains("64 KiB");
+    cluster[0].http.shows("/v1/tasks/huge", says_why).await;
 }
 
 #[tokio::test]

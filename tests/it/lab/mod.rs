@@ -5,6 +5,6 @@ pub mod cluster;
 pub mod command;
 pub mod demo;
 pub mod linearizability;
-mod openb;
+pub mod openb;
 pub mod trace;
 pub mod tutorial;

@@ -61,6 +61,11 @@ impl ReadyTasks {
         self.0.is_empty()
     }
 
+    /// What the tasks of each shape require, and their number.
+    pub fn counts(&self) -> impl Iterator<Item = (&Requirements, usize)> {
+        self.0.iter().map(|((wanted, _), all)| (&**wanted, all.len()))
+    }
+
     fn contains(&self, id: &Arc<str>, task: &IndexedTask) -> bool {
         self.0.get(&task.shape()).is_some_and(|all| all.contains(&(task.sort_key, id.clone())))
     }

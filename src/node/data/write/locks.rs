@@ -139,7 +139,7 @@ impl DataNode {
     }
 
     /// The handle for the records that a workflow keeps beside the request's own writes.
-    pub(in crate::data) fn without_locks(&self) -> Cow<'_, Self> {
+    pub(crate) fn without_locks(&self) -> Cow<'_, Self> {
         match self.requester.locks {
             Some(_) => Cow::Owned(self.with_requester(Requester { locks: None, ..self.requester.clone() })),
             None => Cow::Borrowed(self),

@@ -10,7 +10,7 @@ use folkmoot_fleet::tasks::queue_index::QueueActivity;
 use folkmoot_fleet::tasks::retention::{self, DeletedFailures};
 
 use super::inspection::{condition, shell_quote};
-use crate::fleet::tasks::Tasks;
+use crate::fleet::tasks::{RawQueue, Tasks};
 use crate::monitoring::Monitor;
 
 /// Workers that hold tasks may just have long tasks. So their queue may stand still for this many times as long.
@@ -34,7 +34,8 @@ impl ProgressInspector {
         if !monitor.node.read_replica(|replica| replica.membership().is_up_to_date_with_quorum(now)) {
             return self.drop_moving_queues(monitor);
         }
-        let queues = Tasks::of(&monitor.node).activity().ok()?;
+        let mut queues = Tasks::of(&monitor.node).activity().ok()?;
+        queues.retain(|it| !RawQueue::of(&monitor.node, &it.queue).is_paused());
         self.inspected_ms = now.mono_ms();
         self.conditions = queues.iter().filter_map(|it| unclaimed(it).or_else(|| blocked_for_good(it))).collect();
         Some(self.conditions.clone())
@@ -48,6 +49,7 @@ impl ProgressInspector {
         self.conditions.retain(|condition| {
             let activity = Tasks::of(&monitor.node).0.with_index(|index| index.activity_of(&condition.subject, now_ms));
             activity.idle_ms.is_none_or(|idle_ms| idle_ms >= blind_ms)
+                && !RawQueue::of(&monitor.node, &condition.subject).is_paused()
         });
         (self.conditions.len() < before).then(|| self.conditions.clone())
     }

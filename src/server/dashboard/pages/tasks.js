@@ -75,7 +75,8 @@ function queueColumns(onDone, hasBlocked) {
     href=${link('tasks', { queue, state: 'blocked' })}>${number(blocked)}</a>`;
   const retry = ({ queue, tasks }) => tasks.failed > 0 && html`<${RetryQueue} ...${{ queue, onDone }} />`;
   return {
-    Queue: ({ queue }) => html`<a href=${link('tasks', { queue })}>${queue}</a>`,
+    Queue: ({ queue, paused }) =>
+      html`<a href=${link('tasks', { queue })}>${queue}</a>${paused && badge('paused', 'warn')}`,
     States: ({ tasks }) => html`<${Bar} counts=${tasks} tones=${TASK_TONES} />`,
     ...Object.fromEntries(STATES.map((state) => [state[0].toUpperCase() + state.slice(1), count(state)])),
     ...(hasBlocked && { Blocked: blocked }),
@@ -86,10 +87,11 @@ function queueColumns(onDone, hasBlocked) {
 
 const taskColumns = (onDone) => ({
   Task: ({ id }) => documentLink(`tasks/${id}`, id),
-  State: ({ state, stale, provisional, blocked_by: blockers }) => [
+  State: ({ state, stale, provisional, unfit, blocked_by: blockers }) => [
     badge(state, TASK_TONES[state]),
     provisional && badge('provisional', 'warn'),
     blockers && badge('blocked', blockers[0].stuck ? 'bad' : 'waits'),
+    unfit && badge('unfit', 'bad'),
     stale?.length > 0 && badge('stale', 'warn'),
   ],
   ...(editing.value && {
@@ -126,6 +128,7 @@ function waitsFor(blockers) {
 }
 
 function details(task) {
+  if (task.unfit) return task.unfit;
   if (task.blocked_by) return waitsFor(task.blocked_by);
   if (task.error) return code(`error: ${cut(task.error, 120)}`);
   const field = ['result', 'progress', 'payload'].find((name) => task[name] != null);

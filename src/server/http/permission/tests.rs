@@ -29,7 +29,7 @@ const READ: &str = "readOwnWorker listVmStandbys \
 const WRITE: &str = "addService removeService registerInstance removeInstance heartbeatInstance \
     postMessage acknowledgeMessages \
     invalidateCache invalidateTool storeCacheEntry lookUpCacheEntry renewCacheLease \
-    releaseCacheLease publishWorkerMetrics updateQueue retryQueue discardFailedTasks \
+    releaseCacheLease publishWorkerMetrics updateQueue retryQueue cancelQueue discardFailedTasks \
     putDocument patchDocument deleteDocument writeBatch shareWrites importDocuments restoreDocuments \
     resolveConflict acquireLock renewLock releaseLock createVm runVm renewVm stopVm migrateVm growVmDisk snapshotVm \
     keepVmStopped startVm beatVm setVmFailover \

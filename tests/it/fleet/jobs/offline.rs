@@ -151,9 +151,13 @@ async fn a_worker_does_the_offline_tasks_and_then_gives_up_on_those_that_need_a_
     cli(west, "queue set q --offline on").await.ok();
     cli(west, "task create ordinary --queue q --no-offline").await.ok();
     cli(west, "task create offline --queue q").await.ok();
+    cli(west, "task create elsewhere --queue other").await.ok();
+    cli(west, "task create blocked --queue q --after elsewhere").await.ok();
+    cli(west, "task create cancelled --queue q").await.ok();
+    cli(west, "task cancel cancelled").await.ok();
     let words = ["queue", "work", "q", "--until-empty", "--", "true"];
     let ended = run_with_input(&words, &[("FOLKMOOT_API", &west.http.base)], "", 30 * LIMIT).await;
-    assert!(ended.code == Some(7) && ended.stderr.contains("1 task left"), "{ended:?}");
+    assert!(ended.code == Some(7) && ended.stderr.contains("2 tasks left"), "{ended:?}");
     assert!(ended.stdout.starts_with("offline\tq\tdone") && ended.stdout.lines().count() == 1, "{ended:?}");
 }
 

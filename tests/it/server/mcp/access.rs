@@ -38,6 +38,8 @@ async fn a_tool_does_only_what_its_token_allows() {
         ("search_knowledge", json!({})),
         ("add_knowledge", json!({ "type": "fact", "content": "a" })),
         ("claim_task", json!({ "queue": "q", "worker": "eve" })),
+        ("pause_queue", json!({ "queue": "q", "paused": true })),
+        ("cancel_tasks", json!({ "queue": "q", "prefix": "" })),
         ("report_progress", json!({ "id": "t", "token": 1, "progress": 1 })),
         ("complete_task", json!({ "id": "t", "token": 1 })),
         ("release_lock", json!({ "name": "l", "token": 1 })),

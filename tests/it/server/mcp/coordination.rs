@@ -85,3 +85,18 @@ async fn an_agent_is_told_that_a_renewal_cannot_change_the_length_of_its_lease()
         assert_eq!(answer.to_string().contains("keeps its length of 100 s"), is_told, "{answer}");
     }
 }
+
+#[tokio::test]
+async fn an_agent_says_what_a_task_needs_and_claims_from_several_queues() {
+    let cluster = Cluster::voting(1).await;
+    let http = &cluster[0].http;
+    call(http, "create_task", json!({ "queue": "a", "payload": 1, "needs": { "gpus": 1 } })).await;
+    call(http, "create_task", json!({ "queue": "a", "payload": 2, "delay_seconds": 200_000 })).await;
+    call(http, "create_task", json!({ "queue": "b", "payload": 3, "worker": "ada", "timeout_seconds": 900 })).await;
+    let claim = json!({ "queue": "a", "other_queues": ["b"], "worker": "ada", "wait_seconds": 10 });
+    let task = call(http, "claim_task", claim).await["task"].take();
+    assert_eq!(json!([task["queue"], task["payload"], task["timeout_ms"]]), json!(["b", 3, 900_000]));
+    let listed = call(http, "list_tasks", json!({ "queue": "a" })).await;
+    let unfit = listed["tasks"].as_array().unwrap().iter().find(|task| task["unfit"].is_string()).unwrap();
+    assert_eq!(unfit["requires"], json!({ "needs": { "gpus": 1 } }));
+}
