@@ -260,7 +260,7 @@ fn a_partition_report_is_checked_against_the_planned_cut() {
 fn planted_bugs_of_reports_offline_tasks_and_their_resources_are_found() {
     let bugs = [
         ("reports-outlast-faults", Mutant::ReportDropped, "although the success of run"),
-        ("reports-outlast-faults", Mutant::ReportDropped, "must count"),
+        ("reports-outlast-faults", Mutant::ReportUnsaved, "must count"),
         ("reports-outlast-faults", Mutant::ReportUnsaved, "has a receipt"),
         ("reports-outlast-faults", Mutant::LateReportWins, "went back to an earlier attempt"),
         ("reports-outlast-faults", Mutant::NeverSettled, "is not settled"),
