@@ -154,13 +154,16 @@ async fn several_pages_of_tasks_are_cancelled_without_a_quorum() {
     for _ in 0..COUNT / 100 {
         futures::future::try_join_all((0..100).map(|_| queue.push(&spec))).await.unwrap();
     }
-    cluster.agree().await;
     cluster.partition(&[&[0], &[1, 2]]).await;
     node.without_quorum().await;
     let total = cli(node, "task cancel --queue q --force --json").await.json();
     assert_eq!(total, json!({ "cancelled": 0, "asked": COUNT, "next": null }));
     cluster.heal().await;
-    cluster[1].http.shows("/v1/queues/q", |queue| queue["tasks"]["cancelled"] == COUNT).await;
+    let are_cancelled = async || {
+        let queue = cluster[1].http.get("/v1/queues/q").await.ok();
+        if queue["tasks"]["cancelled"] == COUNT { Ok(()) } else { Err(queue.to_string()) }
+    };
+    until("the cancellations", 30 * LIMIT, are_cancelled).await;
 }
 
 #[tokio::test]
