@@ -111,7 +111,7 @@ async fn concurrent_claims_a_crash_and_another_node_overbook_no_host() {
     assert!(elsewhere["task"].is_null() && elsewhere["drained"].as_str().unwrap().contains("`node-0`"), "{elsewhere}");
     cluster[0].kill();
     cluster.restart(0).await;
-    cluster.voters(3).await;
+    http.shows("/v1/voters", |voters| voters["quorum"] == true).await;
     assert_eq!(next(&http, "w0").await, Value::Null);
     complete(&http, claimed.iter().find_map(Value::as_str).unwrap()).await;
     assert!(next(&http, "w0").await.is_string());
