@@ -58,11 +58,15 @@ pub struct Observation {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unrelated: Vec<String>,
     /// The number of documents in which the type `lww` has overruled a value of one side.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub overruled: u64,
     /// The names of these documents, up to a limit.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overruled_names: Vec<String>,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 impl Observation {
