@@ -121,7 +121,11 @@ pub async fn move_vm(cluster: &Driver) -> Result<Vec<Check>, Error> {
     cluster.wait_equal(STEP_TIMEOUT).await?;
     // On a busy host, the steps above use up much of the lease.
     let asked = Instant::now();
-    elm.vms().renew(VM, token).await?;
+    until("elm renews its lease", STEP_TIMEOUT, async || match elm.vms().renew(VM, token).await {
+        Err(error) if error.may_retry() => Ok(None),
+        renewed => Ok(Some(renewed?)),
+    })
+    .await?;
     cluster.apply(&Fault::partition(&[vec![OAK, ASH], vec![ELM]])).await?;
 
     let warned = refused(elm, token).await?;
@@ -143,7 +147,12 @@ pub async fn move_vm(cluster: &Driver) -> Result<Vec<Check>, Error> {
     let claim =
         "elm has not reported a stop, so all three nodes list a conflict: the VM may run on two hosts".to_owned();
     checks.push(Check::on_each(claim, &read_all(&clients, of_vms).await?, lists(1)));
-    elm.vms().stop(VM, &VmStopRequest { worker: "elm".to_owned(), token, supervisor: false, crash: None }).await?;
+    let stop = VmStopRequest { worker: "elm".to_owned(), token, supervisor: false, crash: None };
+    until("elm reports the stop", STEP_TIMEOUT, async || match elm.vms().stop(VM, &stop).await {
+        Err(error) if error.may_retry() => Ok(None),
+        stopped => Ok(Some(stopped?)),
+    })
+    .await?;
     cluster.wait_equal(STEP_TIMEOUT).await?;
     let claim = "after elm reports the stop, the conflict is over on all three nodes".to_owned();
     checks.push(Check::on_each(claim, &read_all(&clients, of_vms).await?, lists(0)));
@@ -154,11 +163,12 @@ pub async fn move_vm(cluster: &Driver) -> Result<Vec<Check>, Error> {
 async fn run(client: &Client, worker: &str, wait: Duration) -> Result<u64, Error> {
     let lease_ms = LEASE.as_millis() as u64;
     let wait_ms = wait.as_millis() as u64;
-    Ok(client
-        .vms()
-        .run(VM, &VmRunRequest { worker: worker.to_owned(), lease_ms, wait_ms, supervisor: false, machine: None })
-        .await?
-        .token)
+    let request = VmRunRequest { worker: worker.to_owned(), lease_ms, wait_ms, supervisor: false, machine: None };
+    until("the voters hand out the VM", STEP_TIMEOUT, async || match client.vms().run(VM, &request).await {
+        Err(error) if error.may_retry() => Ok(None),
+        granted => Ok(Some(granted?.token)),
+    })
+    .await
 }
 
 /// Keeps renewing the lease until the node refuses because it has no quorum. Returns the time of the refusal.
