@@ -108,16 +108,26 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
 
   // A task runs on both sides.
   await ask(third, 'POST', 'tasks/train', { backoff_ms: 0 });
-  await ask(third, 'POST', 'tasks/train/claim', { worker: 'west', lease_ms: 3_000 });
+  // The lease must last until the cut, also on a busy host.
+  await until('the first claim', () => ask(third, 'POST', 'tasks/train/claim', { worker: 'west', lease_ms: 15_000 }));
+  for (const node of [first, second]) {
+    await until('its entry', async () => (await ask(node, 'GET', 'tasks/train')).attempts[0].host === 'node-3');
+  }
   await partition({}, async () => {
     let token;
     const claim = { worker: 'east', lease_ms: 600_000 };
     await until('the second claim', async () => ({ token } = await ask(first, 'POST', 'tasks/train/claim', claim)));
-    await ask(first, 'POST', 'tasks/train/complete', { token });
+    await until('the result', () => ask(first, 'POST', 'tasks/train/complete', { token }));
   });
-  await open('members');
-  await page.getByRole('link', { name: 'Open the report' }).nth(2).waitFor();
-  await page.getByRole('link', { name: 'Open the report' }).first().click();
+  // A link that flaps can add a newer report.
+  let found;
+  await until('a report names the task', async () => {
+    const { items } = await ask(first, 'GET', 'partitions');
+    const reports = await Promise.all(items.map(({ id }) => ask(first, 'GET', `partitions/${encodeURIComponent(id)}`)));
+    found = reports.find(({ complete, findings }) => complete && findings.ran_twice);
+    return found;
+  });
+  await open(`partition?${new URLSearchParams({ id: found.id })}`);
   const attempts = /lost west at node-3.*lease lost.*done east at node-1/s;
   await page.getByRole('group', { name: 'Ran twice' }).locator('tbody tr', { hasText: attempts }).waitFor();
   await checkPage('third-report');

@@ -83,8 +83,9 @@ def test_a_cancelled_worker_gives_all_its_tasks_back(host, name):
             await asyncio.gather(worker, return_exceptions=True)
             return ids
 
-    outcomes = [[it["outcome"] for it in host.tasks.get(id)["attempts"]] for id in asyncio.run(main())]
-    assert sorted(outcomes) == [[], ["given_back"], ["given_back"]]
+    # A worker that stops waits only briefly for the answers of a slow node.
+    ids, expected = asyncio.run(main()), [[], ["given_back"], ["given_back"]]
+    until(lambda: sorted([it["outcome"] for it in host.tasks.get(id)["attempts"]] for id in ids) == expected)
 
 
 def test_a_handler_that_exits_beside_others_ends_the_worker(host, name):
@@ -94,7 +95,7 @@ def test_a_handler_that_exits_beside_others_ends_the_worker(host, name):
     id = host.queue(name).push(None, needs=GPU)
     with pytest.raises(SystemExit):
         host.queue(name).work(handle, lease=LONG)
-    assert host.tasks.get(id)["attempts"][0]["outcome"] == "given_back"
+    until(lambda: host.tasks.get(id)["attempts"][0]["outcome"] == "given_back")
 
 
 def heed(_):

@@ -69,8 +69,9 @@ def test_plain_workers_go_on_through_a_partition(cluster, caplog):
             with pytest.raises(TaskFailed, match="provisional"):
                 site.tasks.result(hopeless, wait=60)
 
-        assert other.tasks.result(ordinary, wait=60) == 0
-        cluster.settle()
+        cluster.settle(300)
+        assert other.tasks.result(ordinary, wait=300) == 0
+        cluster.settle(300)
         until(lambda: all(is_settled(other, id) for id in ids))
         for id in ids:
             assert [(it["outcome"], it["offline"]) for it in other.tasks.get(id)["attempts"]] == [("done", True)]
@@ -95,7 +96,8 @@ def test_a_claim_from_before_the_cut_is_renewed_and_reported(cluster):
         assert site.tasks.get(task.id)["progress"] == 1
         assert site.tasks.get(ordinary.id)["state"] == "claimed"
 
-    assert other.tasks.result(ordinary.id, wait=60) == "saved"
+    cluster.settle(300)
+    assert other.tasks.result(ordinary.id, wait=300) == "saved"
     until(lambda: not task.renew() and not task.provisional)
     task.fail("once")
     again = site.queue("q").claim(lease=LONG, wait=60)
@@ -177,7 +179,7 @@ def test_an_offline_worker_finds_a_quorum_but_leaves_its_claim_at_its_node(monke
 def test_only_its_own_node_can_deny_a_provisional_claim_at_once(monkeypatch):
     fake = Fake(monkeypatch, "cut", "cut")
     with ThreadPoolExecutor() as threads, folkmoot.connect(fake.urls, timeout=LONG) as client:
-        task, lost = client.queue("q").claim(), client.queue("q").claim()
+        task, lost = client.queue("q").claim(lease=LONG), client.queue("q").claim(lease=LONG)
         fake.take()
         fake.states[:] = "shutting-down", "not-holder"
         report = threads.submit(task.complete)

@@ -24,9 +24,10 @@ before(async () => {
   cluster = spawn(process.env.FOLKMOOT_PROGRAM ?? "folkmoot", flags, { env });
   cluster.stderr.resume();
   const [started] = await once(createInterface({ input: cluster.stdout }), "line");
-  urls = JSON.parse(started).nodes.map(({ api }) => api);
+  // The host is the only voter, so a link that flaps cannot take its quorum.
+  urls = JSON.parse(started).nodes.map(({ api }) => api).reverse();
   host = new Client({ nodes: urls[1], onWarning() {} });
-  await host.capacity.set("node-2", { gpus: 3 });
+  await host.capacity.set("node-1", { gpus: 3 });
 });
 
 after(async () => {
@@ -50,14 +51,16 @@ async function working(queue, handler, options, watch) {
 
 test("a plain worker fills its host, and gives all tasks back", LIMIT, async () => {
   const [queue, started] = [host.queue("full"), []];
-  for (let n = 0; n < 5; n++) await queue.push(n, { needs, worker: "node-2" });
+  for (let n = 0; n < 5; n++) await queue.push(n, { needs, worker: "node-1" });
   const handler = async (task, signal) => void (started.push(task), await once(signal, "abort"));
   await working(queue, handler, {}, async () => {
     await until(() => started.length >= 3);
     assert.equal(await queue.claim({ waitMs: 0 }), undefined);
   });
-  assert.deepEqual(started.map((task) => task.requires), Array(3).fill({ needs, worker: "node-2" }));
-  for (const { id } of started) assert.equal((await host.tasks.get(id)).attempts[0].outcome, "given_back");
+  assert.deepEqual(started.map((task) => task.requires), Array(3).fill({ needs, worker: "node-1" }));
+  for (const { id } of started) {
+    await until(async () => (await host.tasks.get(id)).attempts[0].outcome === "given_back");
+  }
 });
 
 test("tasks without needs run one by one, unless there is a concurrency", LIMIT, async () => {
@@ -78,6 +81,8 @@ test("an attempt fails at its time limit, whether or not the handler heeds its s
   const id = await queue.push(null, { needs, timeoutMs: 1_000, maxAttempts: 2, backoffMs: 0 });
   const handler = (task, signal) => (task.attempt === 1 ? once(signal, "abort") : sleep(task.timeoutMs + 100, "late"));
   await working(queue, handler, {}, () => host.tasks.wait(id));
+  // The entry of an attempt gets its error a moment after the voters have decided.
+  await until(async () => (await host.tasks.get(id)).attempts.every((it) => it.error));
   const { attempts } = await host.tasks.get(id);
   assert.deepEqual(attempts.map((it) => it.error), Array(2).fill("the attempt has reached its time limit of 1000 ms"));
 });
@@ -95,11 +100,11 @@ test("a queue is paused, resumed and cancelled", LIMIT, async () => {
 });
 
 test("a task is claimed by its id if it fits beside the reservations", LIMIT, async () => {
-  await host.capacity.place("node-2", "jobs/a b", { gpus: 2 });
-  assert.deepEqual((await host.capacity.get("node-2")).placements.map((it) => it.thing), ["jobs/a b"]);
+  await host.capacity.place("node-1", "jobs/a b", { gpus: 2 });
+  assert.deepEqual((await host.capacity.get("node-1")).placements.map((it) => it.thing), ["jobs/a b"]);
   const pushed = host.queue("named").push("mine", { id: "named", needs: { gpus: 2 } });
   await assert.rejects(host.tasks.claim("named"), { code: "no-room" });
-  await host.capacity.release("node-2", "jobs/a b");
+  await host.capacity.release("node-1", "jobs/a b");
   const task = await host.tasks.claim(await pushed, LONG);
   assert.deepEqual([task.payload, await task.renew()], ["mine", false]);
   await task.complete(7);
@@ -107,7 +112,7 @@ test("a task is claimed by its id if it fits beside the reservations", LIMIT, as
 });
 
 test("a client with several addresses finds the node of the worker's host", LIMIT, async () => {
-  const options = { ...LONG, worker: "node-2" };
+  const options = { ...LONG, worker: "node-1" };
   const claims = {
     next: (client) => client.queue("far").claim({ ...options, waitMs: 300_000 }),
     far: (client) => client.tasks.claim("far", options),
@@ -116,8 +121,8 @@ test("a client with several addresses finds the node of the worker's host", LIMI
     const client = new Client({ nodes: urls });
     await client.queue("far").push(null, { needs, id });
     await until(() => host.get(`tasks/${id}`));
-    await until(() => client.capacity.get("node-2").catch(() => false));
-    await until(() => client.get("workers/node-2"));
+    await until(() => client.capacity.get("node-1").catch(() => false));
+    await until(() => client.get("workers/node-1"));
     await (await claim(client)).complete();
     await client.close();
   }

@@ -70,12 +70,14 @@ test("a plain worker goes on through a partition", LIMIT, async (t) => {
   assert.equal(count(warnings, "working offline"), 1);
 
   await command("heal");
+  for (const id of [ordinary.id, waiting, ...ids, slow.id]) await until(() => other.get(`tasks/${id}`));
   assert.deepEqual([await other.tasks.result(ordinary.id), await other.tasks.result(waiting)], ["saved", 0]);
   await until(async () => (await slow.renew(), !slow.provisional));
   assert.ok(slow.token > 0);
   await slow.complete("late");
   for (const id of [...ids, slow.id]) {
     await until(async () => !(await other.tasks.wait(id)).provisional);
+    await until(async () => (await other.tasks.get(id)).attempts.length);
     const { state, attempts } = await other.tasks.get(id);
     assert.deepEqual([state, attempts.length], ["done", 1]);
   }

@@ -7,7 +7,7 @@ use folkmoot::testing::TestCluster;
 use folkmoot::{Client, DeliveryObstacle};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Node, run};
+use crate::harness::{Cluster, Node, eventually, run, until};
 use crate::server::mcp::agent::call;
 
 /// A wait that must not run out.
@@ -42,7 +42,7 @@ async fn work_from_before_a_crash_is_delivered_after_the_heal_although_a_voter_i
     let mut cluster = cluster_of(3, 1).await;
     cluster[3].http.post("/v1/tasks/job", json!({ "payload": 1 })).await.ok();
     let claim = json!({ "worker": "laptop", "lease_ms": 3_600_000 });
-    let token = cluster[3].http.post("/v1/tasks/job/claim", claim).await.ok()["token"].take();
+    let token = cluster[3].http.ask_voters("POST", "/v1/tasks/job/claim", claim).await.ok()["token"].take();
     cluster.partition(&[&[0, 1, 2], &[3]]).await;
     cluster[3].without_quorum().await;
     cluster[3].http.put("notes/a", json!({ "text": "written offline" })).await.ok();
@@ -52,6 +52,7 @@ async fn work_from_before_a_crash_is_delivered_after_the_heal_although_a_voter_i
     cluster[3].kill();
     cluster[3].restart().await;
     let laptop = &cluster[3];
+    eventually("the end of the start", async || ask(laptop).await, |answer| answer["obstacle"] == "cut_off").await;
     let answer = ask(laptop).await;
     assert_eq!([&answer["delivered"], &answer["reports"]], [&json!(false), &json!(1)], "{answer}");
     assert!(answer["writes"].as_u64().unwrap() >= 2, "{answer}");
@@ -131,9 +132,16 @@ async fn a_write_that_changes_nothing_waits_for_the_value_that_it_has_found() {
 #[tokio::test]
 async fn another_node_of_a_client_does_not_vouch_for_the_writes_at_a_lost_one() {
     let mut cluster = cluster_of(3, 1).await;
-    let client = client_of(&[&cluster[3], &cluster[0]]);
     cluster.partition(&[&[0, 1, 2], &[3]]).await;
-    client.post("/v1/queues/jobs", json!({ "payload": 1 })).await.unwrap();
+    // On a busy host, a client can leave its first node.
+    let client = until("a write at the first node", LONG, async || {
+        let client = client_of(&[&cluster[3], &cluster[0]]);
+        let before = cluster[0].http.list("tasks").await.len();
+        client.post("/v1/queues/jobs", json!({ "payload": 1 })).await.unwrap();
+        let after = cluster[0].http.list("tasks").await.len();
+        if after == before { Ok(client) } else { Err("the other node has taken it".to_owned()) }
+    })
+    .await;
     cluster[3].kill();
     let delivery = client.delivery(Duration::ZERO).await.unwrap();
     assert_eq!((delivery.delivered, delivery.obstacle), (false, Some(DeliveryObstacle::Elsewhere)));

@@ -319,7 +319,7 @@ async fn a_node_gets_the_rights_that_the_others_do_not_use() {
 async fn spread_idle_rights(cluster: &Cluster, nodes: [usize; 2]) {
     for node in nodes {
         let http = &cluster[node].http;
-        place(http, "jobs/half", MEMORY / 2).await.ok();
+        eventually("the rights", async || place(http, "jobs/half", MEMORY / 2).await, |it| it.status == 200).await;
         http.ask("DELETE", "/v1/capacity/ash/placements/jobs/half", &[], Value::Null).await.ok();
         cluster.agree().await;
     }
@@ -329,14 +329,16 @@ async fn spread_idle_rights(cluster: &Cluster, nodes: [usize; 2]) {
 async fn a_lower_limit_takes_back_the_unused_rights_but_no_reservation() {
     let cluster = cluster(3).await;
     spread_idle_rights(&cluster, [0, 1]).await;
-    place(&cluster[1].http, "jobs/kept", 100).await.ok();
+    eventually("the rights", async || place(&cluster[1].http, "jobs/kept", 100).await, |it| it.status == 200).await;
     cluster.agree().await;
     let set = async |memory_mb: u64| {
         cluster[0].http.ask("PUT", "/v1/capacity/ash", &[], json!({ "memory_mb": memory_mb })).await
     };
     let refusal = set(99).await.refused(409, "no-room");
     assert!(refusal.contains("reservations use 100") && refusal.contains("jobs/kept"), "{refusal}");
-    let lowered = set(100).await.ok();
+    // While a link flaps, a node cannot give its rights back.
+    eventually("the lower limit", async || set(100).await, |reply| reply.status == 200).await;
+    let lowered = read(&cluster[0].http).await;
     assert_eq!([&lowered["limits"], &lowered["used"]], [&json!({ "memory_mb": 100 }); 2]);
 }
 

@@ -15,7 +15,8 @@ async fn create(http: &Http, id: &str, spec: Value) {
 
 /// The answer to an automatic worker on the host of the first node.
 async fn ask(http: &Http, worker: &str) -> Value {
-    http.post("/v1/queues/default/claim", json!({ "worker": worker, "host": "node-0", "lease_ms": LONG_MS })).await.ok()
+    let request = json!({ "worker": worker, "host": "node-0", "lease_ms": LONG_MS });
+    http.ask_voters("POST", "/v1/queues/default/claim", request).await.ok()
 }
 
 async fn next(http: &Http, worker: &str) -> Value {
@@ -24,7 +25,7 @@ async fn next(http: &Http, worker: &str) -> Value {
 
 async fn complete(http: &Http, id: &str) {
     let attempt_id = http.get(&format!("/v1/tasks/{id}")).await.ok()["attempt_id"].take();
-    http.post(&format!("/v1/tasks/{id}/complete"), json!({ "attempt_id": attempt_id })).await.ok();
+    http.ask_voters("POST", &format!("/v1/tasks/{id}/complete"), json!({ "attempt_id": attempt_id })).await.ok();
 }
 
 /// A cluster whose first host has 8 CPUs and a label.
@@ -111,7 +112,7 @@ async fn concurrent_claims_a_crash_and_another_node_overbook_no_host() {
     assert!(elsewhere["task"].is_null() && elsewhere["drained"].as_str().unwrap().contains("`node-0`"), "{elsewhere}");
     cluster[0].kill();
     cluster.restart(0).await;
-    http.shows("/v1/voters", |voters| voters["quorum"] == true).await;
+    cluster.all_have_quorum().await;
     assert_eq!(next(&http, "w0").await, Value::Null);
     complete(&http, claimed.iter().find_map(Value::as_str).unwrap()).await;
     assert!(next(&http, "w0").await.is_string());

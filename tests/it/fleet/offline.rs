@@ -112,6 +112,7 @@ async fn a_report_without_a_quorum_survives_a_crash_and_counts_after_the_heal() 
     cluster[2].kill();
     cluster.restart(2).await;
     cluster.heal().await;
+    cluster.all_have_quorum().await;
 
     let task = settled(&cluster, "done", 1).await;
     assert_eq!((&task["result"], &task["attempt"], &task["provisional"]), (&json!(7), &json!(1), &json!(false)));
@@ -126,7 +127,7 @@ async fn a_success_counts_after_its_lease_has_ended_unless_a_later_attempt_has_b
     let http = &cluster[0].http;
     http.post("/v1/tasks/free", json!({ "max_attempts": 1 })).await.ok();
     http.post("/v1/tasks/taken", json!({})).await.ok();
-    let [free, taken] = [claim(http, "free", "ash", 100).await, claim(http, "taken", "ash", 100).await];
+    let [free, taken] = [claim(http, "free", "ash", 3_000).await, claim(http, "taken", "ash", 3_000).await];
     http.shows("/v1/tasks/free", |task| task["state"] == "failed" && task["attempts"][0]["lease_lost"] == true).await;
     let task = complete(http, &free, json!(1)).await.ok();
     assert_eq!((&task["state"], &task["result"], &task["error"]), (&json!("done"), &json!(1), &Value::Null));

@@ -10,7 +10,7 @@ const PAUSE: Duration = Duration::from_millis(300);
 
 async fn claim(http: &Http, id: &str) -> Value {
     let asked = json!({ "worker": "ash", "lease_ms": 600_000 });
-    http.post(&format!("/v1/tasks/{id}/claim"), asked).await.ok()
+    http.ask_voters("POST", &format!("/v1/tasks/{id}/claim"), asked).await.ok()
 }
 
 async fn sum(cluster: &Cluster, name: &str) -> f64 {
@@ -65,11 +65,11 @@ async fn the_sum_over_all_nodes_has_each_wait_and_each_run_once() {
     tokio::time::sleep(PAUSE).await;
     // The worker reports at a node with another clock, and then repeats its report.
     for http in [b, b, c] {
-        http.post("/v1/tasks/moved/complete", json!({ "token": token })).await.ok();
+        http.ask_voters("POST", "/v1/tasks/moved/complete", json!({ "token": token })).await.ok();
         cluster.agree().await;
     }
     let token = claim(c, "returned").await["token"].clone();
-    c.ask("DELETE", "/v1/tasks/returned/claim", &[], json!({ "token": token })).await.ok();
+    c.ask_voters("DELETE", "/v1/tasks/returned/claim", json!({ "token": token })).await.ok();
     cluster.agree().await;
 
     assert_eq!(sum(&cluster, "folkmoot_queue_wait_seconds_count").await, 2.0);

@@ -29,7 +29,7 @@ async fn each_node_counts_the_attempts_of_the_tasks_that_it_has() {
     let token = claim(http, "given-back").await.ok()["token"].take();
     http.ask("DELETE", "/v1/tasks/given-back/claim", &[], json!({ "token": token })).await.ok();
     claim(http, "held").await.ok();
-    http.post("/v1/tasks/lost/claim", json!({ "worker": "w", "lease_ms": 1_000 })).await.ok();
+    http.post("/v1/tasks/lost/claim", json!({ "worker": "w", "lease_ms": 3_000 })).await.ok();
     for node in cluster.running() {
         eventually("the figures", || figures(&node.http, "w"), |it| *it == json!([4, 2, 1, 1])).await;
     }

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::node::{Launch, Node};
-use super::wait::until;
+use super::wait::{LIMIT, until};
 
 /// Most clusters that run at the same time. They mostly wait, so two cores carry this many. `.cargo/config.toml` gives
 /// the tests as many threads.
@@ -190,6 +190,17 @@ impl Cluster {
             if all.iter().all(rests) && alike { Ok(all) } else { Err(format!("{all:?}")) }
         })
         .await
+    }
+
+    /// Waits until all running nodes have a quorum. On a busy host, it returns late after a restart or a heal.
+    pub async fn all_have_quorum(&self) {
+        for node in self.running() {
+            until("a quorum", 6 * LIMIT, async || {
+                let voters = node.http.get("/v1/voters").await.ok();
+                if voters["quorum"] == true { Ok(()) } else { Err(voters.to_string()) }
+            })
+            .await;
+        }
     }
 
     pub fn running(&self) -> impl Iterator<Item = &Node> {

@@ -6,7 +6,7 @@ use reqwest::header::HeaderMap;
 use reqwest::{Method, Response};
 use serde_json::{Value, json};
 
-use super::wait::eventually;
+use super::wait::{LIMIT, eventually, until};
 
 /// Longer than the 10 s that a write with `replicas:N` may take.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
@@ -59,6 +59,15 @@ impl Http {
             Ok(reply) => reply,
             Err(error) => panic!("{method} {}{path}: {error:?}", self.base),
         }
+    }
+
+    /// Like `ask`, for a request that needs a quorum. Repeats it after a 503, because on a busy host a link can flap.
+    pub async fn ask_voters(&self, method: &str, path: &str, body: Value) -> Reply {
+        until(path, 3 * LIMIT, async || {
+            let reply = self.ask(method, path, &[], body.clone()).await;
+            if reply.status == 503 { Err(String::from_utf8_lossy(&reply.body).into_owned()) } else { Ok(reply) }
+        })
+        .await
     }
 
     pub async fn get(&self, path: &str) -> Reply {

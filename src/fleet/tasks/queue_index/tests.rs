@@ -175,5 +175,6 @@ fn a_claim_has_no_blocked_task_to_skip() {
     (0..1_000).for_each(|n| put(&mut index, &n.to_string(), TaskState::Pending, &["free"]));
     put(&mut index, "free", TaskState::Pending, &[]);
     assert_eq!(drain(&mut index, 0), ["free"]);
-    assert_eq!((index.queues["q"].later.len(), drain(&mut index, 0).len()), (0, 1));
+    let ready: usize = index.queues["q"].ready.counts().map(|(_, count)| count).sum();
+    assert_eq!((ready, index.queues["q"].later.len()), (1, 0));
 }

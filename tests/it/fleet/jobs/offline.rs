@@ -25,9 +25,19 @@ async fn cli(node: &Node, words: &str) -> Ended {
     node.cli(&Vec::from_iter(words.split(' '))).await
 }
 
+/// Repeats a command while the node has no quorum, because on a busy host a link can flap.
+async fn with_quorum(node: &Node, words: &str) -> Ended {
+    until(words, 3 * LIMIT, async || {
+        let ended = cli(node, words).await;
+        if ended.code == Some(7) { Err(format!("{ended:?}")) } else { Ok(ended) }
+    })
+    .await
+}
+
 /// Waits until the voters have settled the task, and every node knows. Returns it.
 async fn settled(cluster: &Cluster, id: &str, state: &str) -> Value {
     let path = format!("/v1/tasks/{id}");
+    cluster.all_have_quorum().await;
     for node in cluster.running() {
         node.http.shows(&path, |task| task["state"] == state && task["provisional"] == false).await;
     }
@@ -41,7 +51,7 @@ async fn each_kind_of_worker_saves_its_report_without_a_quorum() {
     for id in ["by-token", "by-id", "given-back", "job", "rust"] {
         cli(west, &format!("task create {id} --queue {id} --max-attempts 1")).await.ok();
     }
-    let claim = async |id| cli(west, &format!("task claim {id} --worker ada --lease 1h --json")).await.json();
+    let claim = async |id| with_quorum(west, &format!("task claim {id} --worker ada --lease 1h --json")).await.json();
     let [by_token, by_id, given_back] = [claim("by-token").await, claim("by-id").await, claim("given-back").await];
     let script = "echo > up; until [ -e go ]; do sleep 0.05; done; echo 7";
     let mut worker = Background::start(west, dir, "queue work job --lease 1h --until-empty", script);
@@ -82,14 +92,19 @@ async fn a_report_goes_to_a_node_with_a_quorum_if_the_client_has_one() {
     let west = &cluster[WEST];
     let token = cli(west, "token create job --role=write --bearer").await.ok().trim().to_owned();
     cli(west, "task create t").await.ok();
-    let claim = cli(west, "task claim t --worker ada --lease 1h").await;
+    let claim = with_quorum(west, "task claim t --worker ada --lease 1h").await;
     cut(&cluster).await;
     cluster[EAST].http.shows("/v1/voters", |voters| voters["quorum"] == true).await;
     let addresses = cluster.running().map(|node| node.http.base.clone()).collect();
     let connect = ClientString { addresses, token, ca: None }.encode();
     let words = ["task", "complete", "t", "--token", claim.ok().trim()];
-    run_with_input(&words, &[("FOLKMOOT_CONNECT", &connect)], "", LIMIT).await.ok();
-    cluster[EAST].http.shows("/v1/tasks/t", |task| task["state"] == "done").await;
+    // While the link between the other two flaps, the report is rightly saved at the first node.
+    until("a report at the voters", 3 * LIMIT, async || {
+        run_with_input(&words, &[("FOLKMOOT_CONNECT", &connect)], "", 3 * LIMIT).await.ok();
+        let task = cluster[EAST].http.get("/v1/tasks/t").await.ok();
+        if task["state"] == "done" { Ok(()) } else { Err(task.to_string()) }
+    })
+    .await;
 }
 
 #[tokio::test]

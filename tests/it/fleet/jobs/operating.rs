@@ -192,7 +192,7 @@ async fn a_rust_worker_fills_its_host_and_its_queues_can_be_operated() {
             }
         };
         let expected = json!([{ "pending": 1, "done": 1, "failed": 1 }, { "done": 1 }]);
-        let finished = until("the end of the tasks", LIMIT, async || {
+        let finished = until("the end of the tasks", 6 * LIMIT, async || {
             let depths = json!([a.depth().await.unwrap(), b.depth().await.unwrap()]);
             if depths == expected { Ok(()) } else { Err(depths.to_string()) }
         });

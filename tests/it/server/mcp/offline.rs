@@ -36,6 +36,7 @@ async fn an_agent_is_told_that_its_report_is_saved_and_that_its_offline_task_goe
     assert_eq!(json!([listed["state"], listed["offline"], listed["provisional"]]), json!(["done", true, true]));
 
     cluster.heal().await;
+    cluster.all_have_quorum().await;
     for claim in [plain, offline] {
         let path = format!("/v1/tasks/{}", claim["task"]["id"].as_str().unwrap());
         http.shows(&path, |task| task["result"] == 7 && task["provisional"] == false).await;
