@@ -42,6 +42,11 @@ mac:
 bench *args:
     cargo bench --locked -p folkmoot-bench -- {{args}}
 
+# Time each feature through each interface, or only some: `just breadth task`. Needs `just install deep`.
+breadth *args:
+    cargo build --locked --profile dist --features production -p folkmoot -p folkmoot-benchmarks
+    source .ci/env && set -f && python3 -B -m benches.breadth "${CARGO_TARGET_DIR:-target}/dist/folkmoot" {{args}}
+
 # Count the instructions and allocations of the hot paths, and store them as the baseline. Needs valgrind.
 instructions-baseline:
     FOLKMOOT_INSTRUCTIONS=write cargo test {{checked}} --test instructions -- --ignored no_hot_path

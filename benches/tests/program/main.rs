@@ -1,5 +1,6 @@
 //! Runs each benchmark of `folkmoot-bench` with tiny sizes.
 
+mod breadth;
 mod harness;
 mod load;
 mod pages;
