@@ -16,7 +16,11 @@ use folkmoot_core::engine::message::{
     HostMetrics, LinkRefusal, LiveBatch, MemberAttributes, Message, Overview, PieceHeader, ProcessPhase, Question,
     ReachReport, RequestClock, SyncGoal, SyncMode, Timestamps,
 };
-use folkmoot_core::engine::paxos::{ConsensusMessage, DurabilityEvidence, FreedClock, StoreId};
+use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict};
+use folkmoot_core::engine::paxos::{
+    Ballot, ConfirmedWrites, ConsensusMessage, DeputyAnswer, DurabilityEvidence, ForwardedChange, FreedClock, Handover,
+    HandoverChange, Lock, StoreId,
+};
 use serde_json::json;
 
 use super::fixtures;
@@ -239,7 +243,9 @@ fn samples() -> Vec<Message<'static>> {
     let of_protocol_5 = [
         Message::Inquiry { number: 8, question: Question { beyond: vec![(0x05_0403_0201, 300)], is_forwarded: true } },
         Message::Lacking { number: 8, nodes: [replica.node].into() },
+        Message::PauseGossip(true),
     ];
+    let of_protocol_5 = of_protocol_5.into_iter().chain(forwarding(&replica).map(Message::Ballot));
     let of_protocol_1 = ballots(&replica).into_iter().map(Message::Ballot).chain(others);
     of_protocol_1.chain(of_protocol_2).chain(of_protocol_3).chain(of_protocol_4).chain(of_protocol_5).collect()
 }
@@ -273,6 +279,29 @@ fn ballots(replica: &ReplicaId) -> Vec<ConsensusMessage> {
         { "Full": { "register": "a" } },
     ]);
     serde_json::from_value(all).unwrap()
+}
+
+fn forwarding(replica: &ReplicaId) -> [ConsensusMessage; 3] {
+    let ballot = Ballot { round: 300, by: *replica };
+    let change = ForwardedChange {
+        change: LockChange::Release { token: 6 },
+        handover: Some(HandoverChange::default()),
+        round_max: 4_396,
+        releasing: true,
+    };
+    let decided = DeputyAnswer::Decided {
+        verdict: LockVerdict::Current(Lock { token: 6, ..Lock::default() }),
+        handover: Handover::default(),
+        confirmed: ConfirmedWrites::default(),
+        ballot,
+        value: Some(vec![1, 2]),
+    };
+    let declined = DeputyAnswer::Declined { next: Some(ballot), accepting: true, releasing: false };
+    [
+        ConsensusMessage::Forward { register: "guard/a".into(), id: 8, change: change.into() },
+        ConsensusMessage::Forwarded { id: 8, answer: decided.into() },
+        ConsensusMessage::Forwarded { id: 8, answer: declined.into() },
+    ]
 }
 
 /// A write and a removal, with a signature.

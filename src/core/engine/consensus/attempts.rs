@@ -1,36 +1,25 @@
-//! This node's role as a proposer: it sends its requests to the voters, and retries them with backoff if they lose to
-//! another proposer or time out. Each register has one running request at a time, and further requests queue behind it.
+//! This node's role as a proposer: it sends its [requests](super::requests) to the voters, and retries them with backoff
+//! if they lose to another proposer or time out.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::freed::has_document;
-use super::state::Action;
+use super::requests::{Origin, QueuedRequest, REQUEST_TIMEOUT_US, RunningRequest};
 use super::{Consensus, ConsensusContext};
 use crate::clock::NodeId;
 use crate::engine::hooks::Mutant;
-use crate::engine::io::Event;
-use crate::engine::paxos::lock::{LockChange, LockVerdict};
-use crate::engine::paxos::request::{DOCUMENT_REGISTER_PREFIX, PreparedRequest};
+use crate::engine::paxos::ballot::URGENT_ROUNDS;
+use crate::engine::paxos::request::PreparedRequests;
 use crate::engine::paxos::{
-    Answer, Ballot, ConsensusMessage, DocumentRegister, FieldsOutcome, Lock, Promise, Proposal, ProposerStep, Question,
-    QuorumError, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Voter, Voters,
+    Answer, Ballot, ConsensusMessage, DocumentRegister, Promise, Proposal, ProposerStep, Question, QuorumError,
+    QuorumReply, QuorumRequest, Voter, Voters,
 };
-use crate::engine::state::State;
 
-/// The maximum number of registers with a running request.
-const RUNNING_MAX: usize = 1_024;
-/// The maximum number of requests that wait for one register.
-const QUEUED_MAX: usize = 256;
-/// The maximum number of promises that this node keeps. With a promise, the next change of a register skips `Prepare`.
-const PROMISES_MAX: usize = 1_024;
-/// The timeout of one attempt, in µs. When it expires, the proposer retries with a later ballot. The timeout is twice
-/// the sync time of a slow disk.
-const ATTEMPT_US: u64 = 1_000_000;
-/// The timeout of a request, including all its attempts, in µs.
-pub(super) const REQUEST_TIMEOUT_US: u64 = 5_000_000;
+/// The time that the voters have to answer one question, in µs. When it expires, the proposer retries with a later
+/// ballot. The timeout is twice the sync time of a slow disk.
+const QUESTION_US: u64 = 1_000_000;
 /// The maximum number of open questions to send to a voter that reconnects. Later attempts send the rest.
 const RESENT_MAX: usize = 64;
 /// The base delay before a proposer retries a failed attempt, in µs. The delay doubles with each failure, up to 32
@@ -38,217 +27,130 @@ const RESENT_MAX: usize = 64;
 const BACKOFF_US: u64 = 10_000;
 /// An attempt starts at most `1 << AHEAD_MAX` rounds after the highest known round.
 const AHEAD_MAX: u32 = 10;
-/// A renewal that has lost twice is *urgent*: its round is a multiple of this number. Other proposers then pause. They
-/// would otherwise end the lease of a distant holder just by asking whether the lock is free.
-const URGENT_ROUNDS: u64 = 1 << AHEAD_MAX;
-/// The length of that pause, in µs. It covers a round trip to any place on earth.
+/// A renewal that has lost twice gets an [urgent](Ballot::is_urgent) ballot, and other proposers then pause for this
+/// long, in µs. They would otherwise end the lease of a distant holder just by asking whether the lock is free. The
+/// pause covers a round trip to any place on earth.
 const PAUSE_US: u64 = 500_000;
 
-/// A request of this node to change a consensus register, for example to take a lock. Requests for one register
-/// run one at a time, so it is either running or waiting for its turn.
-#[derive(Debug)]
-pub(super) struct QueuedRequest {
-    pub id: QuorumRequestId,
-    /// The later requests that get the same outcome.
-    pub sharing: Vec<QuorumRequestId>,
-    pub request: QuorumRequest,
-    pub begun_us: u64,
-    /// True if the request is about the fields of a document that this node saw. If a catch-up then deletes the
-    /// document, an empty register does not mean that nothing was decided.
-    pub needs_document: bool,
-    /// True if a voter had no room for the register.
-    pub met_full_voter: bool,
-    /// The latest urgent round of another proposer that this request has met, and the end of the pause for it.
-    pub gave_way: (u64, u64),
-}
-
-/// The request that this node is now proposing for one register, with its current attempt and the requests that queue
-/// behind it.
-#[derive(Debug)]
-pub(super) struct RunningRequest {
-    pub current: QueuedRequest,
-    /// `None` between two attempts.
-    pub proposal: Option<Proposal<PreparedRequest>>,
-    /// The end of this attempt, or the start of the next one.
-    pub due_us: u64,
-    /// True once an attempt asked voters to accept a value. From then on the value may be decided at any time.
-    pub accepting: bool,
-    /// True once an attempt to release a lock has found its token valid.
-    releasing: bool,
-    /// The question that this node, as a voter, answers only after another voter has accepted. Otherwise its next
-    /// renewal would build on its own vote, and would have to wait until the others have the confirmed writes.
-    own_question: Option<Question>,
-    pub attempts: u32,
-    pub queue: VecDeque<QueuedRequest>,
-}
-
-impl RunningRequest {
-    /// Records a question of `proposal` before it is sent to the voters.
-    pub fn record_question(&mut self, question: &Question) {
-        if let Question::Accept { value, .. } = question {
-            self.accepting = true;
-            self.current.request.record_proposed(value);
-            let verdict = self.proposal.as_ref().and_then(Proposal::verdict);
-            self.releasing |= matches!(self.current.request.lock_change(), Some(LockChange::Release { .. }))
-                && matches!(verdict, Some(QuorumReply::Lock(LockVerdict::Current(_))));
+impl QueuedRequest {
+    /// Begins a pause if the ballot of another proposer is urgent, and is new to this request.
+    fn give_way_if_urgent(&mut self, ballot: Ballot, now_us: u64) {
+        if ballot.is_urgent() && ballot.round > self.gave_way.0 {
+            self.gave_way = (ballot.round, now_us + PAUSE_US);
         }
     }
 }
 
 impl Consensus {
-    /// Asks a quorum to change a lock, or the decided fields of the document with that name.
-    pub(in crate::engine) fn propose(
-        &mut self,
-        name: &str,
-        mut request: QuorumRequest,
-        cx: &ConsensusContext<'_>,
-    ) -> QuorumRequestId {
-        match &mut request {
-            QuorumRequest::Lock(change) | QuorumRequest::Handover(change, _) => {
-                self.allow_takeover_if_expired(name, change, cx)
-            }
-            QuorumRequest::Fields(change) => {
-                change.fenced = !cx.planted(Mutant::TokenNotChecked);
-                change.take.iter_mut().for_each(|take| self.allow_takeover_if_expired(name, take, cx));
-            }
-            QuorumRequest::Confirm(_) | QuorumRequest::PassOn(_) => {}
-            QuorumRequest::Voters(_) | QuorumRequest::Reaccept => {}
-        }
-        self.propose_to_register(&format!("{DOCUMENT_REGISTER_PREFIX}{name}"), request, cx)
-    }
-
-    /// Allows an `Acquire` to take over the lock if this node saw no renewal for a full lease.
-    fn allow_takeover_if_expired(&self, name: &str, change: &mut LockChange, cx: &ConsensusContext<'_>) {
-        if let LockChange::Acquire { expired, .. } = change {
-            let at_once = cx.planted(Mutant::LeaseNotAwaited);
-            *expired = self.lease_timers.expired(name, if at_once { u64::MAX } else { cx.now.mono_us });
-        }
-    }
-
-    /// Asks to change a register. [`Action::Answered`] brings the result.
-    pub(super) fn propose_to_register(
-        &mut self,
-        register: &str,
-        request: QuorumRequest,
-        cx: &ConsensusContext<'_>,
-    ) -> QuorumRequestId {
-        let id = self.next_request_id();
-        self.last_request_id = id.0;
-        let needs_document = matches!(request, QuorumRequest::Fields(_)) && has_document(register, cx);
-        let begun_us = cx.now.mono_us;
-        let queued = QueuedRequest {
-            id,
-            sharing: Vec::new(),
-            request,
-            begun_us,
-            needs_document,
-            met_full_voter: false,
-            gave_way: (0, 0),
-        };
-        let register: Arc<str> = register.into();
-        if let Some(running) = self.running.get_mut(&register) {
-            if running.share_decision(&queued) {
-                return id;
-            }
-            if matches!(queued.request, QuorumRequest::Reaccept) {
-                // All other requests wait until the new voters have accepted the register.
-                running.queue.push_front(queued);
-            } else if running.queue.len() < QUEUED_MAX {
-                let first_confirmation = running.queue.iter().position(QueuedRequest::is_confirmation);
-                let position = first_confirmation.filter(|_| queued.is_renewal()).unwrap_or(running.queue.len());
-                running.queue.insert(position, queued);
-                running.hurry_for_renewal(cx.now.mono_us);
-            } else {
-                self.answer_request(&register, id, Err(QuorumError::Busy), cx);
-            }
-        } else if self.running.len() < RUNNING_MAX {
-            self.run(&register, queued, VecDeque::new(), cx);
-        } else {
-            self.answer_request(&register, id, Err(QuorumError::Busy), cx);
-        }
-        id
-    }
-
-    /// The id of the next request. The result of a request can arrive before `propose_to_register` returns, so some
-    /// callers need the id in advance.
-    pub(in crate::engine) fn next_request_id(&self) -> QuorumRequestId {
-        QuorumRequestId(self.last_request_id + 1)
-    }
-
-    fn run(
-        &mut self,
-        register: &Arc<str>,
-        current: QueuedRequest,
-        queue: VecDeque<QueuedRequest>,
-        cx: &ConsensusContext<'_>,
-    ) {
-        let due_us = cx.now.mono_us;
-        let running = RunningRequest {
-            current,
-            proposal: None,
-            due_us,
-            accepting: false,
-            releasing: false,
-            own_question: None,
-            attempts: 0,
-            queue,
-        };
-        self.running.insert(register.clone(), running);
-        self.attempt(register, cx);
-    }
-
-    fn attempt(&mut self, register: &Arc<str>, cx: &ConsensusContext<'_>) {
+    /// Starts the next attempt of the register's running request.
+    pub(super) fn attempt(&mut self, register: &Arc<str>, cx: &ConsensusContext<'_>) {
         if let Err(error) = self.electorate().check_quorum(cx.peers) {
             return self.end_undecided(register, error, cx);
         }
-        let Some(voters) = &self.voters else { return };
-        let counted = self.counted(voters, cx);
-        let floor = voters.floor();
-        let voters_version = voters.version;
-        let needs_document = self.running.get(register).is_some_and(|running| running.current.needs_document);
-        let published = self.published_fields(register, needs_document, cx);
-        // The ballot must be above all ballots of earlier epochs, because voters may have freed the register.
-        self.round = self.round.max(floor);
-        // Do not use the promise if another proposer has a later ballot. The attempt would fail, and this node could
-        // not tell later whether the attempt was applied.
-        let promised = self.acceptor.get(register).map(|held| held.promised);
-        let promise = self.promises.remove(register).filter(|promise| promised <= Some(promise.ballot));
+        if self.pass_to_deputy(register, cx) {
+            return;
+        }
+        let promised = self.acceptor.get(register).map(|record| record.promised);
         let Some(running) = self.running.get_mut(register) else { return };
+        if let Some(ballot) = promised.filter(|ballot| ballot.by != self.id) {
+            running.current.give_way_if_urgent(ballot, cx.now.mono_us);
+        }
+        if running.current.gave_way.1 > cx.now.mono_us {
+            running.due_us = running.current.gave_way.1;
+            return;
+        }
         running.attempts += 1;
-        running.due_us = cx.now.mono_us + ATTEMPT_US;
-        // While this node waits to retry, a busy proposer advances by several rounds. So each attempt skips more rounds
-        // than the previous attempt. Without this, frequent reads at one node would block the requests of all other
-        // nodes.
-        let round = match running.current.request.lock_change() {
-            Some(LockChange::Renew { .. }) if running.attempts > 2 => {
-                (self.round + URGENT_ROUNDS / 2).next_multiple_of(URGENT_ROUNDS)
-            }
-            _ => self.round + (1 << (running.attempts - 1).min(AHEAD_MAX)),
-        };
-        let floor = if cx.planted(Mutant::TokenGoesBack) { 0 } else { floor };
-        let request = PreparedRequest {
-            request: running.current.request.clone(),
-            proposer: self.id,
-            voters_version,
-            follows_decision: true,
-            floor,
-            published,
-        };
-        let begun = match promise {
-            Some(promise) => Proposal::resume(&counted, promise, request),
-            None => Err(request),
-        };
-        let (proposal, question) = begun.unwrap_or_else(|request| {
-            self.round = round;
-            Proposal::new(
-                counted,
-                Ballot { round, by: self.id },
-                PreparedRequest { follows_decision: false, ..request },
-            )
-        });
+        running.due_us = cx.now.mono_us + QUESTION_US;
+        running.gather_companions();
+
+        let Some((proposal, question)) = self.begin_proposal(register, cx) else { return };
+        let Some(running) = self.running.get_mut(register) else { return };
+        if !running.batch().all(|queued| queued.allows(proposal.ballot())) {
+            return self.decline_outdated(register, proposal.ballot(), cx);
+        }
         running.proposal = Some(proposal);
         running.record_question(&question);
         self.send_question(register, &question, cx);
+    }
+
+    /// Chooses the ballot of an attempt, and its first question. With a promise, that is an `Accept`.
+    fn begin_proposal(
+        &mut self,
+        register: &Arc<str>,
+        cx: &ConsensusContext<'_>,
+    ) -> Option<(Proposal<PreparedRequests>, Question)> {
+        let voters = self.voters.as_ref()?;
+        let counted = self.counted(voters, cx);
+        let running = self.running.get(register)?;
+        let promised = self.acceptor.get(register).map(|record| record.promised);
+        // The ballot must be above all ballots of earlier epochs, because voters may have freed the register.
+        self.round = self.round.max(voters.floor()).max(promised.map_or(0, |ballot| ballot.round));
+        let mut requests = PreparedRequests {
+            requests: running.batch().map(|queued| queued.request.clone()).collect(),
+            proposer: self.id,
+            voters_version: voters.version,
+            follows_decision: true,
+            floor: if cx.planted(Mutant::TokenGoesBack) { 0 } else { voters.floor() },
+            published: self.published_fields(register, running.current.needs_document, cx),
+        };
+        // Do not use the promise if another proposer has a later ballot. The attempt would fail, and this node could
+        // not tell later whether the attempt was applied.
+        let is_usable = |promise: &Promise| {
+            promised <= Some(promise.ballot) && running.batch().all(|queued| queued.allows(promise.ballot))
+        };
+        if let Some(promise) = self.promises.take(register).filter(is_usable) {
+            match Proposal::resume(&counted, promise, requests) {
+                Ok(begun) => return Some(begun),
+                Err(unused) => requests = unused,
+            }
+        }
+        requests.follows_decision = false;
+        let ballot = self.new_ballot(running);
+        self.round = ballot.round;
+        if let Some(promise) = self.promise_alone(register, ballot, cx) {
+            match Proposal::resume(&counted, promise, requests) {
+                Ok(begun) => return Some(begun),
+                Err(unused) => requests = unused,
+            }
+        }
+        Some(Proposal::new(counted, ballot, requests))
+    }
+
+    fn new_ballot(&self, running: &RunningRequest) -> Ballot {
+        if running.current.is_renewal() && running.attempts > 2 {
+            return Ballot { round: (self.round + URGENT_ROUNDS / 2).next_multiple_of(URGENT_ROUNDS), by: self.id };
+        }
+        // While this node waits to retry, a busy proposer advances by several rounds. So each attempt skips more rounds
+        // than the previous attempt. Without this, frequent reads at one node would block the requests of all other
+        // nodes.
+        Ballot::ordinary(self.round + (1 << (running.attempts - 1).min(AHEAD_MAX)), self.id)
+    }
+
+    /// True if this node's own vote is a majority.
+    pub(super) fn decides_alone(&self) -> bool {
+        self.voters.as_ref().is_some_and(|voters| voters.is_quorum(|voter| *voter == self.own_voter()))
+    }
+
+    /// The promise of a sole voter to itself. It need not wait for the disk, because the `Accept` that follows goes to
+    /// the same disk, and nobody learns a result before that is durable. So a decision takes one sync.
+    fn promise_alone(&mut self, register: &str, ballot: Ballot, cx: &ConsensusContext<'_>) -> Option<Promise> {
+        let version = self.voters.as_ref().filter(|_| self.decides_alone())?.version;
+        self.on_question(self.id.node, register.to_owned(), version, &Question::Prepare { ballot }, cx);
+        let record = self.acceptor.get(register).filter(|record| record.promised == ballot)?;
+        Some(Promise { ballot, value: record.accepted.as_ref().map(|accepted| accepted.value.clone()), version })
+    }
+
+    /// Gives back the forwarded changes that are not valid for this ballot, and goes on with the other requests.
+    fn decline_outdated(&mut self, register: &Arc<str>, ballot: Ballot, cx: &ConsensusContext<'_>) {
+        let Some(mut running) = self.running.remove(register) else { return };
+        running.abandon_attempt();
+        running.queue.push_front(running.current);
+        let is_outdated = |queued: &QueuedRequest| matches!(queued.origin, Origin::Peer(_)) && !queued.allows(ballot);
+        let (outdated, queue) = running.queue.into_iter().partition(is_outdated);
+        for queued in &outdated {
+            self.decline(queued, Some(ballot), cx);
+        }
+        self.run(register, queue, cx);
     }
 
     /// The voters that must agree. The planted bug `MinorityDecides` counts only this node.
@@ -304,20 +206,18 @@ impl Consensus {
         answer: Answer,
         cx: &ConsensusContext<'_>,
     ) {
-        if let Answer::Refused { promised } = &answer {
-            self.round = self.round.max(promised.round);
+        if let Answer::Refused { promised } = answer {
+            self.on_other_ballot(register, promised, None);
         }
         if answer == Answer::Accepted {
             self.ask_own_voter(register, ballot, cx);
         }
         let Some(running) = self.running.get_mut(register) else { return };
         // A voter that has accepted the renewal has promised the next round, which is not urgent.
-        if let Answer::Refused { promised: Ballot { round, by } } = answer
-            && round.is_multiple_of(URGENT_ROUNDS)
-            && round > running.current.gave_way.0
-            && by != self.id
+        if let Answer::Refused { promised } = answer
+            && promised.by != self.id
         {
-            running.current.gave_way = (round, cx.now.mono_us + PAUSE_US);
+            running.current.give_way_if_urgent(promised, cx.now.mono_us);
         }
         let Some(proposal) = running.proposal.as_mut().filter(|proposal| proposal.ballot() == ballot) else { return };
         let mut step = proposal.on_answer(voter, answer.clone());
@@ -334,29 +234,33 @@ impl Consensus {
             // have freed the register and forgotten newer values.
             ProposerStep::Ask(_) if !is_current => self.try_later(register, cx),
             ProposerStep::Ask(question) => {
+                running.has_prepared = true;
+                let last_us = running.due_us.max(running.current.begun_us + REQUEST_TIMEOUT_US);
+                running.due_us = last_us.min(cx.now.mono_us + QUESTION_US);
                 running.record_question(&question);
                 self.send_question(register, &question, cx);
             }
-            ProposerStep::Decided { verdict: QuorumReply::Behind, .. }
-                if running.current.needs_document && !has_document(register, cx) =>
-            {
-                self.end_undecided(register, QuorumError::Behind, cx);
+            ProposerStep::Decided { verdict, .. } if verdict.contains(&QuorumReply::Behind) => {
+                if running.current.needs_document && !has_document(register, cx) {
+                    return self.end_undecided(register, QuorumError::Behind, cx);
+                }
+                // This node must catch up first.
+                self.try_later(register, cx);
             }
-            // This node must catch up first.
-            ProposerStep::Decided { verdict: QuorumReply::Behind, .. } => self.try_later(register, cx),
             ProposerStep::Decided { verdict, promise } => {
-                self.statistics.decided += 1;
-                self.latency.record(cx.now.mono_us.saturating_sub(running.current.begun_us));
                 // Only an `Accept` shows that the new voters have the confirmed writes. It promises the next ballot.
                 let was_accepted = promise.ballot != ballot;
                 if was_accepted || promise.value.as_deref().and_then(DocumentRegister::confirmed_in).is_none() {
                     self.transfer.record_decided(register, promise.version);
                 }
-                self.keep_promise(register, promise);
-                self.end(register, Ok(verdict), cx);
+                // The next attempt may use this ballot, so no other attempt may get its round.
+                self.round = self.round.max(promise.ballot.round);
+                self.promises.keep(register, promise);
+                self.end_decided(register, verdict, cx);
             }
-            // After `Outdated`, this node has the new voters or will receive them soon.
-            ProposerStep::Lost { .. } | ProposerStep::Outdated { .. } => self.try_later(register, cx),
+            ProposerStep::Lost { .. } => self.on_overtaken(register, cx),
+            // This node has the new voters, or will receive them soon.
+            ProposerStep::Outdated { .. } => self.try_later(register, cx),
         }
     }
 
@@ -377,26 +281,29 @@ impl Consensus {
         }
     }
 
-    /// The lock after this node's last request about it, if the node still remembers that.
-    pub fn last_seen_lock(&self, name: &str) -> Option<Lock> {
-        let promise = self.promises.get(format!("{DOCUMENT_REGISTER_PREFIX}{name}").as_str())?;
-        Some(DocumentRegister::decode(promise.value.as_deref()).ok()?.lock)
-    }
-
-    fn keep_promise(&mut self, register: &Arc<str>, promise: Promise) {
-        // The next attempt may use this ballot. Mark its round as used, so that no other attempt gets the same ballot.
-        self.round = self.round.max(promise.ballot.round);
-        if self.promises.len() >= PROMISES_MAX && !self.promises.contains_key(register) {
-            self.promises.pop_first();
-        }
-        self.promises.insert(register.clone(), promise);
-    }
-
     /// Ends an attempt early if too few voters can still agree, because the others refused or are unreachable.
     fn give_up_hopeless(&mut self, register: &Arc<str>, cx: &ConsensusContext<'_>) {
         let proposal = self.running.get(register).and_then(|running| running.proposal.as_ref());
         if proposal.is_some_and(|proposal| proposal.is_hopeless(|voter| self.electorate().reaches(cx.peers, voter))) {
-            self.try_later(register, cx);
+            self.on_overtaken(register, cx);
+        }
+    }
+
+    /// Ends an attempt that the voters have refused. A backoff helps only against a proposer that is still at work.
+    fn on_overtaken(&mut self, register: &Arc<str>, cx: &ConsensusContext<'_>) {
+        // The questions of a proposer that is at work have reached this voter too.
+        let was_unseen = self.acceptor.get(register).map(|record| record.promised) < self.latest_ballot(register);
+        let Some(running) = self.running.get_mut(register) else { return };
+        if running.current.origin == Origin::Ahead {
+            return self.try_later(register, cx);
+        }
+        let was_only_outdated = was_unseen && running.attempts == 1 && !running.has_prepared;
+        running.current.forwards.has_competitor |= !was_only_outdated;
+        self.try_later(register, cx);
+        if was_only_outdated {
+            self.attempt(register, cx);
+        } else {
+            self.pass_to_deputy(register, cx);
         }
     }
 
@@ -404,81 +311,19 @@ impl Consensus {
         let draw = xxh3_64(&[self.id.to_bytes().as_slice(), &self.round.to_le_bytes()].concat());
         let Some(running) = self.running.get_mut(register) else { return };
         self.statistics.lost += 1;
-        running.proposal = None;
+        running.abandon_attempt();
+        if running.current.origin == Origin::Ahead {
+            return self.end_undecided(register, QuorumError::Busy, cx);
+        }
         let has_lost_for_long =
             running.attempts > 5 && cx.now.mono_us >= running.current.begun_us + REQUEST_TIMEOUT_US / 2;
         let most_us = match running.current.request {
             // Several voters may transfer the same register. On slow links, their short delays let no attempt finish.
-            QuorumRequest::Reaccept if has_lost_for_long => 2 * ATTEMPT_US,
+            QuorumRequest::Reaccept if has_lost_for_long => 2 * QUESTION_US,
             QuorumRequest::Reaccept => 2 * BACKOFF_US,
             _ => BACKOFF_US << running.attempts.min(5),
         };
         running.due_us = cx.now.mono_us.max(running.current.gave_way.1) + most_us / 2 + draw % (most_us / 2);
-    }
-
-    /// Ends a request that got no decision. If voters were asked to accept a value, that value may still be decided.
-    fn end_undecided(&mut self, register: &Arc<str>, error: QuorumError, cx: &ConsensusContext<'_>) {
-        let accepting = self.running.get(register).is_some_and(|running| running.accepting);
-        self.end(register, Err(if accepting { QuorumError::Unknown } else { error }), cx);
-    }
-
-    fn end(&mut self, register: &Arc<str>, outcome: QuorumResult, cx: &ConsensusContext<'_>) {
-        let Some(mut running) = self.running.remove(register) else { return };
-        let next = running.queue.pop_front();
-        let outcome = match outcome {
-            Ok(QuorumReply::Unreadable) => Err(QuorumError::Unreadable),
-            Ok(QuorumReply::Behind) => Err(QuorumError::Behind),
-            Ok(QuorumReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Unknown => Err(QuorumError::Unknown),
-            // Another proposer has finished an earlier attempt of this release, and the lock has its next holder.
-            Ok(QuorumReply::Lock(LockVerdict::NotHolder(lock))) if running.releasing => {
-                Ok(QuorumReply::Lock(LockVerdict::Current(lock)))
-            }
-            outcome => outcome,
-        };
-        match &outcome {
-            Ok(QuorumReply::Lock(verdict)) => self.on_lock_decided(register, verdict.lock(), cx),
-            Ok(QuorumReply::Fields(verdict)) => self.on_lock_decided(register, &verdict.register.lock, cx),
-            _ => {}
-        }
-        for id in running.current.sharing {
-            self.answer_request(register, id, outcome.clone(), cx);
-        }
-        self.answer_request(register, running.current.id, outcome, cx);
-        if let Some(next) = next {
-            self.run(register, next, running.queue, cx);
-        }
-    }
-
-    fn answer_request(
-        &mut self,
-        register: &Arc<str>,
-        id: QuorumRequestId,
-        outcome: QuorumResult,
-        cx: &ConsensusContext<'_>,
-    ) {
-        match &outcome {
-            Ok(_) => {}
-            Err(QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters) => {
-                self.statistics.no_quorum += 1
-            }
-            Err(QuorumError::VotersCannotWrite) => self.statistics.no_quorum += 1,
-            Err(QuorumError::Unknown | QuorumError::Broken) => self.statistics.unknown += 1,
-            Err(_) => self.statistics.refused += 1,
-        }
-        if !self.on_transfer_result(id, &outcome, cx) {
-            self.actions.push(Action::Answered { register: register.clone(), id, outcome: Box::new(outcome) });
-        }
-    }
-
-    fn on_lock_decided(&mut self, register: &Arc<str>, lock: &Lock, cx: &ConsensusContext<'_>) {
-        let Some(name) = register.strip_prefix(DOCUMENT_REGISTER_PREFIX) else { return };
-        self.lease_timers.on_read(name, lock, cx.now.mono_us);
-        self.warnings.on_decided(name, lock, cx.now);
-        if let Some(held) = lock.held.as_ref().filter(|held| held.unclaimed) {
-            // Only the new holder should ask now. Requests from the other waiters would compete with its request.
-            self.send_to_neighbours(&ConsensusMessage::Passed { request: held.request }, cx);
-            self.actions.push(Action::Emit(Event::LockPassed(held.request)));
-        }
     }
 
     /// Continues every request that is due.
@@ -492,8 +337,9 @@ impl Consensus {
             } else if let Some(next) = running.take_overtaking() {
                 let Some(RunningRequest { current, mut queue, .. }) = self.running.remove(&register) else { continue };
                 queue.push_front(current);
-                self.run(&register, next, queue, cx);
-            } else if running.proposal.take().is_some() {
+                queue.push_front(next);
+                self.run(&register, queue, cx);
+            } else if running.proposal.is_some() {
                 self.try_later(&register, cx);
             } else {
                 self.attempt(&register, cx);
@@ -523,22 +369,17 @@ impl Consensus {
 
     /// Ends requests that can no longer reach a quorum, so that their callers need not wait.
     pub(in crate::engine) fn handle_peer_down(&mut self, cx: &ConsensusContext<'_>) {
+        self.recall_forwarded(cx);
         if self.running.is_empty() {
             return;
         }
         if let Err(error) = self.electorate().check_quorum(cx.peers) {
-            let registers = self.running_where(|running| !running.accepting);
-            registers.iter().for_each(|register| self.end(register, Err(error), cx));
+            let registers = self.running_where(|running| !running.current.accepting);
+            registers.iter().for_each(|register| self.end_undecided(register, error, cx));
         }
     }
 
     fn running_where(&self, is_meant: impl Fn(&RunningRequest) -> bool) -> Vec<Arc<str>> {
         self.running.iter().filter(|(_, running)| is_meant(running)).map(|(name, _)| name.clone()).collect()
-    }
-
-    /// The documents with a running request. This node may write to them when the result comes.
-    pub fn documents_with_requests(&self, state: &State) -> Vec<String> {
-        let names = self.running.keys().filter_map(|register| register.strip_prefix(DOCUMENT_REGISTER_PREFIX));
-        names.filter(|name| state.is_visible(name)).map(str::to_owned).collect()
     }
 }

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use super::attempts::{QueuedRequest, REQUEST_TIMEOUT_US, RunningRequest};
+use super::requests::{QueuedRequest, REQUEST_TIMEOUT_US, RunningRequest};
 use super::{Consensus, ConsensusContext};
 use crate::clock::{Clock, NodeId};
 use crate::engine::hooks::Mutant;
@@ -165,12 +165,13 @@ impl RunningRequest {
         if !self.current.is_confirmation() || !self.queue.iter().any(QueuedRequest::is_renewal) {
             return;
         }
-        let lease_ms = match self.proposal.as_ref().map(|proposal| proposal.verdict()) {
-            None => 0,
-            Some(Some(QuorumReply::Lock(verdict))) => verdict.lock().held.as_ref().map_or(0, |held| held.lease_ms),
-            // No voter waits for writes before it has a value to accept.
-            Some(_) => return,
-        };
+        let lease_ms =
+            match self.proposal.as_ref().map(|proposal| proposal.verdict().and_then(|replies| replies.first())) {
+                None => 0,
+                Some(Some(QuorumReply::Lock(verdict))) => verdict.lock().held.as_ref().map_or(0, |held| held.lease_ms),
+                // No voter waits for writes before it has a value to accept.
+                Some(_) => return,
+            };
         self.due_us = self.due_us.min(now_us + lease_ms * 1_000 / RENEWAL_WAIT_PART);
     }
 

@@ -4,7 +4,9 @@
 //! | | |
 //! |---|---|
 //! | `state` | [`Consensus`], the state at one node, and its interface to the replica |
-//! | `attempts`, `answers` | how this node sends and retries requests; how it answers as a voter |
+//! | `requests`, `attempts` | the queue of each register; how this node asks the voters, and retries |
+//! | `promises`, `forwarding` | saves the first round trip; lets one voter propose all changes of a contended lock |
+//! | `answers` | how this node answers as a voter |
 //! | `confirming` | lets votes wait for the writes under a lock; lets these writes share a decision |
 //! | `selection`, `transfer` | which members should vote; the change from one set of voters to another |
 //! | `stop` | what a node waits for before it stops in good order |
@@ -19,9 +21,12 @@
 mod answers;
 mod attempts;
 mod confirming;
+mod forwarding;
 mod freed;
 pub mod owners;
+mod promises;
 pub(in crate::engine) mod publish;
+mod requests;
 mod selection;
 mod state;
 pub(in crate::engine) mod stop;

@@ -6,8 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::attempts::RunningRequest;
 use super::confirming::HeldBackQuestions;
+use super::forwarding::ForwardedRequests;
+use super::promises::PromiseCache;
+use super::requests::RunningRequest;
 use super::storage::ConsensusStorage;
 use super::survey::RegisterSurvey;
 use super::sweep::RegisterSweep;
@@ -25,8 +27,8 @@ use crate::engine::members::peer::Peers;
 use crate::engine::message::{MemberAttributes, Overview};
 use crate::engine::paxos::lock::LeaseTimers;
 use crate::engine::paxos::{
-    Acceptor, ConsensusMessage, DeferredAnswer, DurabilityEvidence, FreedClock, Promise, QuorumRequestId, QuorumResult,
-    StoreId, Voter, Voters,
+    Acceptor, ConsensusMessage, DeferredAnswer, DurabilityEvidence, FreedClock, QuorumRequestId, QuorumResult, StoreId,
+    Voter, Voters,
 };
 use crate::engine::state::State;
 use crate::engine::timing::DurationHistogram;
@@ -115,7 +117,8 @@ pub struct Consensus {
     pub(super) round: u64,
     pub(super) last_request_id: u64,
     pub(super) running: BTreeMap<Arc<str>, RunningRequest>,
-    pub(super) promises: BTreeMap<Arc<str>, Promise>,
+    pub(super) forwarded: ForwardedRequests,
+    pub(super) promises: PromiseCache,
     pub(super) lease_timers: LeaseTimers,
     pub(super) warnings: WarningWatch,
     pub(super) transfer: RegisterTransfer,
@@ -244,7 +247,7 @@ impl Consensus {
     /// The time when the consensus needs the next tick, in µs.
     pub(in crate::engine) fn due_us(&self) -> u64 {
         let running = self.running.values().map(|running| running.due_us).min().unwrap_or(u64::MAX);
-        running.min(self.sweep.due_us()).min(self.warnings.due_us())
+        running.min(self.forwarded.due_us()).min(self.sweep.due_us()).min(self.warnings.due_us())
     }
 
     /// The actions since the last call, in order.
@@ -270,6 +273,10 @@ impl Consensus {
             ConsensusMessage::Answer { register, ballot, store, answer } => {
                 self.on_answer(Voter { node: peer, store }, &register.into(), ballot, answer, cx);
             }
+            ConsensusMessage::Forward { register, id, change } => {
+                self.on_forward(peer, &register.into(), id, *change, cx);
+            }
+            ConsensusMessage::Forwarded { id, answer } => self.on_deputy_answer(peer, QuorumRequestId(id), *answer, cx),
             ConsensusMessage::Full { register } => self.on_full(&register),
             ConsensusMessage::List { version, after } => self.on_list(peer, version, after),
             ConsensusMessage::Listed { version, store, after, registers } => {

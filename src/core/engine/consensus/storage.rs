@@ -24,6 +24,8 @@ use std::sync::Arc;
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::forwarding::ForwardedRequests;
+use super::promises::PromiseCache;
 use super::state::Action;
 use super::sweep::RegisterSweep;
 use super::transfer::RegisterTransfer;
@@ -146,7 +148,8 @@ impl Consensus {
             round: 0,
             last_request_id: 0,
             running: BTreeMap::new(),
-            promises: BTreeMap::new(),
+            forwarded: ForwardedRequests::default(),
+            promises: PromiseCache::default(),
             lease_timers: LeaseTimers::default(),
             warnings: WarningWatch::default(),
             transfer: RegisterTransfer::default(),

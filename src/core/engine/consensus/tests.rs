@@ -3,6 +3,8 @@
 mod away;
 mod confirming;
 mod fields;
+mod forwarding;
+mod round_trips;
 mod stop;
 mod sweep;
 mod votes;
@@ -11,6 +13,7 @@ use std::collections::VecDeque;
 
 use serde_json::json;
 
+use crate::engine::Limits;
 use crate::engine::incident::Incident;
 use crate::engine::io::Event;
 use crate::engine::message::MemberAttributes;
@@ -233,7 +236,9 @@ fn the_minority_is_refused_at_once_and_the_majority_continues() {
 
 #[test]
 fn a_release_succeeds_if_the_ballot_of_a_waiter_completes_it() {
-    let mut world = settled(3);
+    // These nodes have no deputies, so the waiter uses a ballot of its own.
+    let mut world = TestCluster::of_previous_level(3, Limits::default());
+    world.settle();
     world.granted(0, acquire(1));
     world.lock(0, queue(2));
     // Requests for other locks raise the ballots of node 1.

@@ -17,10 +17,23 @@ pub struct Ballot {
     pub by: ReplicaId,
 }
 
+/// The rounds that are multiples of this number are kept for urgent ballots.
+pub const URGENT_ROUNDS: u64 = 1 << 10;
+
 impl Ballot {
+    /// The first ballot from this round on that is not urgent.
+    pub fn ordinary(round: u64, by: ReplicaId) -> Self {
+        Self { round: round + u64::from(round.is_multiple_of(URGENT_ROUNDS)), by }
+    }
+
+    /// True if the ballot asks other proposers to pause, because a lease is about to end.
+    pub fn is_urgent(self) -> bool {
+        self.round.is_multiple_of(URGENT_ROUNDS)
+    }
+
     /// The next ballot of the same proposer. Voters may promise it before the proposer asks.
     pub fn next(self) -> Self {
-        Self { round: self.round + 1, ..self }
+        Self::ordinary(self.round + 1, self.by)
     }
 }
 

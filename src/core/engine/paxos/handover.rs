@@ -22,9 +22,10 @@ const SOURCES_MAX: usize = 32;
 
 /// Names the writes that the earlier holders of a lock have made. It is stored with the lock, so that the next holder
 /// can wait until its own node has these writes.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Handover {
     /// The node of the next holder waits for these writes.
+    #[serde(with = "token_as_text")]
     pub writes: SessionToken,
     /// True if the last holder has not named all its writes. It stays set until the next holder has released the lock,
     /// even if `warning` ends sooner, because the last holder may have used a node that the register does not know.
@@ -48,7 +49,7 @@ pub struct Warning {
 
 /// Identifies the time from one change of a lock's holder to the next. The token alone is not enough, because a release
 /// keeps it.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Tenure {
     token: u64,
     holder: Option<RequestId>,
@@ -67,7 +68,7 @@ pub(in crate::engine) struct SeenWarning {
 }
 
 /// What a request does to the warning of a lock.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub enum WarningChange {
     /// The warning stays.
     #[default]
@@ -80,9 +81,10 @@ pub enum WarningChange {
 }
 
 /// The update of a lock's [`Handover`] that comes with a request, and by which the holder reports its writes.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct HandoverChange {
     /// The writes that the proposer last saw in the register. Any others stay there.
+    #[serde(with = "token_as_text")]
     pub replaces: SessionToken,
     /// Its writes take the place of `replaces`. Its nodes and its warning are added to those of the register.
     pub next: Handover,
@@ -198,6 +200,20 @@ impl HandoverChange {
         let is_replaced = |it: &Entry| self.replaces.entries.iter().any(|by| by.key == it.key && by.seq >= it.seq);
         handover.writes.entries.retain(|entry| !is_replaced(entry));
         handover.writes.merge(&self.next.writes);
+    }
+}
+
+mod token_as_text {
+    use serde::{Deserialize, Deserializer, Serializer, de};
+
+    use super::SessionToken;
+
+    pub fn serialize<S: Serializer>(token: &SessionToken, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&token.to_string())
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SessionToken, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
     }
 }
 

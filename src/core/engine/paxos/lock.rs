@@ -87,7 +87,7 @@ pub struct Waiter {
 /// Identifies a grant of a lock whose lease ended without a renewal. A request needs it to take the lock over, and
 /// fails if the lock was renewed or passed on in the meantime. The fencing token alone is not enough: before a
 /// decision, voters may accept two requests with the same token.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct ExpiredGrant {
     /// The request that got the lock.
     pub request: RequestId,
@@ -98,7 +98,7 @@ pub struct ExpiredGrant {
 }
 
 /// An operation on a lock.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum LockChange {
     /// Return the state, and change nothing.
     Read,
@@ -131,7 +131,7 @@ pub enum LockChange {
 }
 
 /// The answer of the voters to an operation on a lock.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum LockVerdict {
     /// The state of the lock after a `Read`, `Renew`, `Release` or `Withdraw`.
     Current(Lock),
@@ -163,7 +163,7 @@ impl LockVerdict {
         }
     }
 
-    pub(super) fn lock_mut(&mut self) -> &mut Lock {
+    pub(in crate::engine) fn lock_mut(&mut self) -> &mut Lock {
         match self {
             Self::Current(lock) | Self::Granted(lock) | Self::Held(lock) | Self::NotHolder(lock) | Self::Full(lock) => {
                 lock

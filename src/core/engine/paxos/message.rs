@@ -3,10 +3,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::acceptor::RegisterBytes;
 use super::confirmed::CONFIRMED_BYTES_MAX;
-use super::lock::{NAME_MAX, RequestId};
+use super::lock::{HOLDER_MAX, LEASE_MS_MAX, LockChange, LockVerdict, NAME_MAX, RequestId};
 use super::request::DOCUMENT_REGISTER_PREFIX;
-use super::{AcceptedValue, Answer, Ballot, Question, StoreId, Voters};
+use super::{AcceptedValue, Answer, Ballot, ConfirmedWrites, Handover, HandoverChange, Question, StoreId, Voters};
 use crate::clock::{Clock, Incarnation, NodeId};
 use crate::document::codec::DecodeError;
 
@@ -109,6 +110,55 @@ pub enum ConsensusMessage {
         after: Option<String>,
         digest: u128,
     },
+    /// Asks the receiver to propose this change of a lock as the sender's deputy. Only sent once the gate is open for
+    /// level 4.
+    Forward {
+        register: String,
+        /// Names the request in the answer.
+        id: u64,
+        change: Box<ForwardedChange>,
+    },
+    /// The answer to `Forward`.
+    Forwarded {
+        id: u64,
+        answer: Box<DeputyAnswer>,
+    },
+}
+
+/// A change of a contended lock, which one node asks another to propose for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardedChange {
+    pub change: LockChange,
+    pub handover: Option<HandoverChange>,
+    /// The highest round in which the change may be proposed.
+    pub round_max: u64,
+    /// True if the change is a release, and an earlier attempt has found its token valid.
+    pub releasing: bool,
+}
+
+/// What became of a [`ForwardedChange`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "the message boxes it")]
+pub enum DeputyAnswer {
+    Decided {
+        verdict: LockVerdict,
+        /// This and `confirmed` belong to the verdict's lock, whose encoding leaves them out.
+        handover: Handover,
+        confirmed: ConfirmedWrites,
+        /// The deputy's next ballot.
+        ballot: Ballot,
+        /// The register after the whole decision.
+        value: Option<RegisterBytes>,
+    },
+    /// The deputy will not propose the change again.
+    Declined {
+        /// The latest ballot, if its proposer may take the change.
+        next: Option<Ballot>,
+        /// True if an attempt of the deputy may still be decided.
+        accepting: bool,
+        /// As in the change.
+        releasing: bool,
+    },
 }
 
 impl ConsensusMessage {
@@ -162,6 +212,21 @@ impl ConsensusMessage {
             }
             Self::Full { register } => name(register),
             Self::Passed { .. } => true,
+            Self::Forward { register, change, .. } => {
+                let fits = match &change.change {
+                    LockChange::Acquire { waiter, .. } => {
+                        waiter.holder.len() <= HOLDER_MAX && waiter.lease_ms <= LEASE_MS_MAX
+                    }
+                    _ => true,
+                };
+                name(register) && register.starts_with(DOCUMENT_REGISTER_PREFIX) && fits
+            }
+            Self::Forwarded { answer, .. } => match &**answer {
+                DeputyAnswer::Decided { ballot, value, .. } => {
+                    ballot.round < ROUND_MAX && value.as_ref().is_none_or(|value| value.len() <= WHOLE_VALUE_MAX)
+                }
+                DeputyAnswer::Declined { next, .. } => next.is_none_or(|ballot| ballot.round < ROUND_MAX),
+            },
             Self::Idle { registers, .. } | Self::Free { registers, .. } => {
                 registers.iter().all(|idle| name(&idle.register)) && registers.len() <= LISTED_MAX
             }

@@ -44,7 +44,7 @@ pub use fields::{DecidedFields, EncodedFieldValue, FieldsChange, FieldsOutcome, 
 pub use folkmoot_base::lease::{Duty, Lease};
 pub use handover::{Handover, HandoverChange, Tenure, Warning, WarningChange};
 pub use lock::{LeaseState, Lock};
-pub use message::{ConsensusMessage, DeferredAnswer, DurabilityEvidence, FreedClock};
+pub use message::{ConsensusMessage, DeferredAnswer, DeputyAnswer, DurabilityEvidence, ForwardedChange, FreedClock};
 pub use proposal::{ChangeResult, Promise, Proposal, ProposerStep, RegisterChange};
 pub use register::DocumentRegister;
 pub use request::{QuorumError, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Registers};

@@ -32,6 +32,8 @@ pub enum QuorumRequest {
     Voters(VotersChange),
     /// Make the new voters accept the register unchanged.
     Reaccept,
+    /// Only gets the voters' promise, so that the next request needs one round trip.
+    Prepare,
 }
 
 /// The reply to a request that a majority of the voters has answered.
@@ -42,6 +44,7 @@ pub enum QuorumReply {
     /// The voters after this decision. Another node's change may have come first.
     Voters(Voters),
     Reaccepted,
+    Prepared,
     /// All registers, as a majority has accepted them.
     Registers(Arc<Registers>),
     /// A newer version of this program wrote the register. This request did not change it.
@@ -83,16 +86,17 @@ impl RegisterChange for VotersChange {
     }
 }
 
-/// A request to the voters, in the form in which a proposer applies it to a register. The voters may have
-/// garbage-collected (*freed*) the register, so the request comes with the data to rebuild it: a lower bound for new
+/// The requests of one decision, in the form in which a proposer applies them to a register. The voters may have
+/// garbage-collected (*freed*) the register, so the requests come with the data to rebuild it: a lower bound for new
 /// fencing tokens, and the decided fields from this node's copy of the document.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct PreparedRequest {
-    pub request: QuorumRequest,
+pub struct PreparedRequests {
+    /// Each is applied to the value that the one before it has left.
+    pub requests: Vec<QuorumRequest>,
     pub proposer: ReplicaId,
     /// The version of the voters that are asked.
     pub voters_version: u64,
-    /// True if the request is applied to a value that is known to be decided.
+    /// True if the requests are applied to a value that is known to be decided.
     pub follows_decision: bool,
     /// All new tokens and versions must be above this number.
     pub floor: u64,
@@ -100,11 +104,31 @@ pub struct PreparedRequest {
     pub published: Option<DecidedFields>,
 }
 
-impl RegisterChange for PreparedRequest {
-    type Verdict = QuorumReply;
+impl RegisterChange for PreparedRequests {
+    type Verdict = Vec<QuorumReply>;
 
-    fn apply(&self, current: Option<&[u8]>) -> ChangeResult<QuorumReply> {
-        match &self.request {
+    fn apply(&self, current: Option<&[u8]>) -> ChangeResult<Vec<QuorumReply>> {
+        let mut written = None;
+        let mut replies = Vec::with_capacity(self.requests.len());
+        for request in &self.requests {
+            match self.apply_request(request, written.as_deref().or(current)) {
+                ChangeResult::Write(value, reply) => {
+                    written = Some(value);
+                    replies.push(reply);
+                }
+                ChangeResult::Keep(reply) => replies.push(reply),
+            }
+        }
+        match written {
+            Some(value) => ChangeResult::Write(value, replies),
+            None => ChangeResult::Keep(replies),
+        }
+    }
+}
+
+impl PreparedRequests {
+    fn apply_request(&self, request: &QuorumRequest, current: Option<&[u8]>) -> ChangeResult<QuorumReply> {
+        match request {
             QuorumRequest::Lock(change) => {
                 self.apply_to_register(current, |guard| QuorumReply::Lock(change.apply(&mut guard.lock)))
             }
@@ -132,11 +156,10 @@ impl RegisterChange for PreparedRequest {
                 Some(value) => ChangeResult::Write(value.to_vec(), QuorumReply::Reaccepted),
                 None => ChangeResult::Keep(QuorumReply::Reaccepted),
             },
+            QuorumRequest::Prepare => ChangeResult::Keep(QuorumReply::Prepared),
         }
     }
-}
 
-impl PreparedRequest {
     fn apply_to_register(
         &self,
         current: Option<&[u8]>,
@@ -221,8 +244,8 @@ mod tests {
 
     #[test]
     fn a_read_stores_a_register_that_may_have_been_freed() {
-        let read = |floor| PreparedRequest {
-            request: QuorumRequest::Lock(LockChange::Read),
+        let read = |floor| PreparedRequests {
+            requests: vec![QuorumRequest::Lock(LockChange::Read)],
             proposer: ReplicaId { node: NodeId([1; 32]), incarnation: Incarnation([1; 16]) },
             voters_version: 1,
             follows_decision: false,

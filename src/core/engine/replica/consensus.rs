@@ -38,6 +38,13 @@ impl Replica {
         id
     }
 
+    /// Gets the voters' promises for these documents, all with one sync, so that the next decision on each takes one
+    /// round trip. There is no result, because a decision works without its promise too.
+    pub fn prepare_ahead(&mut self, names: &[String], now: Now) {
+        self.with_consensus(now, |consensus, cx| consensus.prepare_ahead(names, cx));
+        self.finish_step(now);
+    }
+
     /// The keys of the replicas whose confirmed writes `clock` does not cover.
     pub fn missing_confirmed(&self, confirmed: &ConfirmedWrites, clock: &Clock, now: Now) -> Vec<u64> {
         let cx = lend!(consensus, self, now);
@@ -93,7 +100,7 @@ impl Replica {
         match action {
             Action::Send { to, message } => {
                 let Some(link) = self.peers.link_mut(&to) else { return };
-                if matches!(message, ConsensusMessage::Question { .. }) {
+                if matches!(message, ConsensusMessage::Question { .. } | ConsensusMessage::Forward { .. }) {
                     link.probing.expect_answer();
                 }
                 if let Some(freed) = self.consensus.take_freed_update(link) {
@@ -167,8 +174,11 @@ impl Replica {
         let mut planned = Vec::from_iter(plan_unpublished(name, fields, cx.state).into_iter().map(|op| (&address, op)));
         let (Some((_, first)), Some(document)) = (planned.first_mut(), cx.state.document(name)) else { return };
         depend_on_creation(document, cx.own.slot, &cx.membership.overview().stable, &mut first.supersedes);
+        // The voters have the decision on their disks, and a busy worker asks for the next one in a moment.
+        let awaited =
+            if address.collection() == "tasks" { AwaitedDurability::NextCommit } else { AwaitedDurability::Here };
         // This fails if this node is fenced. A voter then writes the fields later.
-        let _ = self.writes.commit(&planned, AwaitedDurability::Here, cx);
+        let _ = self.writes.commit(&planned, awaited, cx);
     }
 
     fn on_vote(&mut self, peer: NodeId, message: ConsensusMessage, now: Now) {

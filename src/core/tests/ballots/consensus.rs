@@ -3,14 +3,15 @@
 //!
 //! In one step, a voter receives a question, writes to its disk, and answers. A crash before the write has the same
 //! effect as a lost question. A crash after the write has the same effect as a lost answer. The model includes both.
-//! One planted bug lets a voter answer before its write. Only this bug makes the write and the crash separate steps. In
-//! the model, an answer arrives at once or never. It needs no late answers, because a question that arrives late has
-//! the same effect.
+//! Only if a voter [answers before its write](Syncs) are the write and the crash separate steps. In the model, an answer
+//! arrives at once or never. It needs no late answers, because a question that arrives late has the same effect.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use folkmoot_core::engine::paxos::{Acceptor, Answer, Ballot, Promise, Proposal, ProposerStep, Question, Voters};
+use folkmoot_core::engine::paxos::{
+    Acceptor, Answer, Ballot, ChangeResult, Promise, Proposal, ProposerStep, Question, RegisterChange, Voters,
+};
 use stateright::{Checker, Model, Property};
 
 use crate::walk::{runs, walk};
@@ -22,11 +23,53 @@ struct Consensus {
     proposers: u8,
     /// The number of attempts of the first proposer, and of each other proposer.
     attempts: [u64; 2],
-    /// False if voters answer before their state is on the disk.
-    syncs: bool,
+    syncs: Syncs,
     /// The number of voters that a proposer asks, as if there were no others. `None`: it asks all voters.
     quorum_of: Option<u8>,
     promises: Promises,
+    /// If set, the first proposer has forwarded a change to the second one, and has then given up waiting for it.
+    deputy: Option<Deputy>,
+}
+
+/// Says which answers of a voter wait for its disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Syncs {
+    All,
+    None,
+    /// All except the promises to the first proposer. That one runs in the voter's process, and crashes with it.
+    ButOwnPromises,
+    /// Like `ButOwnPromises`, but the proposer and its questions outlive a crash of the voter.
+    ButRemotePromises,
+}
+
+/// The rounds in which a deputy proposes a forwarded change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Deputy {
+    /// Those up to [`ROUND_MAX`].
+    Fenced,
+    Unfenced,
+}
+
+/// The last round of a forwarded change. The node that has forwarded it goes on above this round.
+const ROUND_MAX: u64 = 2;
+
+/// What an attempt asks for.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Change {
+    Add(u8),
+    /// Only the promise for the next attempt.
+    Prepare,
+}
+
+impl RegisterChange for Change {
+    type Verdict = Vec<u8>;
+
+    fn apply(&self, current: Option<&[u8]>) -> ChangeResult<Vec<u8>> {
+        match self {
+            Self::Add(name) => Add(Some(*name)).apply(current),
+            Self::Prepare => ChangeResult::Keep(current.unwrap_or_default().to_vec()),
+        }
+    }
 }
 
 /// How a proposer uses a promise. With each decision, the voters promise the proposer a ballot for its next attempt.
@@ -36,6 +79,8 @@ enum Promises {
     Unused,
     /// Each attempt asks for another value, and starts with the promise if there is one.
     Used,
+    /// Like `Used`, but a proposer without a promise first gets one, and changes nothing meanwhile.
+    Ahead,
     /// Like `Used`, but the proposer does not remember the ballot of the promise. So it may use the ballot again.
     Uncounted,
 }
@@ -59,7 +104,7 @@ struct Host {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Proposer {
-    proposal: Option<Proposal<Add>>,
+    proposal: Option<Proposal<Change>>,
     promise: Option<Promise>,
     round: u64,
     attempts: u64,
@@ -107,7 +152,15 @@ fn asked(question: &Question) -> Asked {
 
 impl Consensus {
     fn correct(voters: u8, proposers: u8) -> Self {
-        Self { voters, proposers, attempts: [2, 1], syncs: true, quorum_of: None, promises: Promises::Unused }
+        Self {
+            voters,
+            proposers,
+            attempts: [2, 1],
+            syncs: Syncs::All,
+            quorum_of: None,
+            promises: Promises::Unused,
+            deputy: None,
+        }
     }
 
     /// The voters that a proposer asks.
@@ -124,8 +177,9 @@ impl Consensus {
     /// Starts an attempt. If the proposer has a promise, it uses it and skips the first question.
     fn begin(&self, n: u8, proposer: &mut Proposer) -> Question {
         let change = match self.promises {
-            Promises::Unused => Add(Some(n)),
-            Promises::Used | Promises::Uncounted => Add(Some(n + 10 * proposer.attempts as u8)),
+            Promises::Unused => Change::Add(n),
+            Promises::Ahead if proposer.promise.is_none() => Change::Prepare,
+            Promises::Used | Promises::Ahead | Promises::Uncounted => Change::Add(n + 10 * proposer.attempts as u8),
         };
         proposer.attempts += 1;
         let begun = match proposer.promise.take() {
@@ -142,7 +196,7 @@ impl Consensus {
 
     /// A proposer receives the answer of a voter.
     fn hear(&self, state: &mut State, host: u8, ballot: Ballot, answer: Answer) {
-        let of_ballot = |proposal: &Proposal<Add>| proposal.ballot() == ballot;
+        let of_ballot = |proposal: &Proposal<Change>| proposal.ballot() == ballot;
         let mut proposers = state.proposers.iter_mut();
         let Some(proposer) = proposers.find(|proposer| proposer.proposal.as_ref().is_some_and(of_ballot)) else {
             return;
@@ -153,7 +207,7 @@ impl Consensus {
             ProposerStep::Decided { verdict, promise } => {
                 proposer.decided.insert(verdict);
                 proposer.proposal = None;
-                if self.promises == Promises::Used {
+                if matches!(self.promises, Promises::Used | Promises::Ahead) {
                     proposer.round = proposer.round.max(promise.ballot.round);
                 }
                 proposer.promise = Some(promise).filter(|_| self.promises != Promises::Unused);
@@ -172,17 +226,18 @@ impl Model for Consensus {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State {
-            hosts: vec![Host::default(); usize::from(self.voters)],
-            proposers: vec![Proposer::default(); usize::from(self.proposers)],
-            questions: BTreeSet::new(),
-        }]
+        let mut proposers = vec![Proposer::default(); usize::from(self.proposers)];
+        if self.deputy.is_some() {
+            proposers[0].round = ROUND_MAX;
+        }
+        vec![State { hosts: vec![Host::default(); usize::from(self.voters)], proposers, questions: BTreeSet::new() }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         for (n, proposer) in (0..).zip(&state.proposers) {
             let is_done = self.promises == Promises::Unused && !proposer.decided.is_empty();
-            if proposer.attempts < self.attempts[usize::from(n > 0)] && !is_done {
+            let is_fenced = n == 1 && self.deputy == Some(Deputy::Fenced) && proposer.round >= ROUND_MAX;
+            if proposer.attempts < self.attempts[usize::from(n > 0)] && !is_done && !is_fenced {
                 actions.push(Action::Begin(n));
             }
         }
@@ -209,7 +264,8 @@ impl Model for Consensus {
             Action::Ask { host, asked, heard } => {
                 let at = &mut state.hosts[usize::from(host)];
                 let answer = at.now.answer(1, "r", &question(&asked));
-                if self.syncs {
+                let is_promise_to_first = !asked.1 && asked.0.by == by(0);
+                if self.syncs == Syncs::All || self.syncs != Syncs::None && !is_promise_to_first {
                     at.disk = at.now.clone();
                 }
                 if heard {
@@ -223,6 +279,11 @@ impl Model for Consensus {
             Action::Crash(host) => {
                 let at = &mut state.hosts[usize::from(host)];
                 at.now = at.disk.clone();
+                if self.syncs == Syncs::ButOwnPromises {
+                    state.questions.retain(|(ballot, ..)| ballot.by != by(0));
+                    state.proposers[0].proposal = None;
+                    state.proposers[0].promise = None;
+                }
             }
         }
         (state != *before).then_some(state)
@@ -234,6 +295,10 @@ impl Model for Consensus {
                 let decided: Vec<&Vec<u8>> = state.proposers.iter().flat_map(|p| &p.decided).collect();
                 let alike = |a: &Vec<u8>, b: &Vec<u8>| a.starts_with(b) || b.starts_with(a);
                 decided.iter().all(|a| decided.iter().all(|b| alike(a, b)))
+            }),
+            Property::always("no late forwarded change", |model: &Self, state: &State| {
+                let mut decided = state.proposers.iter().flat_map(|proposer| &proposer.decided);
+                model.deputy.is_none() || decided.all(|list| *list != [0, 1])
             }),
             Property::sometimes("all are decided", |_, state: &State| {
                 state.proposers.iter().all(|proposer| !proposer.decided.is_empty())
@@ -277,7 +342,7 @@ fn random_runs_find_the_bug_if_a_minority_of_five_voters_decides() {
 
 #[test]
 fn answering_before_the_disk_write_allows_two_histories() {
-    let model = Consensus { syncs: false, ..Consensus::correct(3, 2) };
+    let model = Consensus { syncs: Syncs::None, ..Consensus::correct(3, 2) };
     assert!((0..runs()).any(|seed| !walk(&model, seed, STEPS).0));
 }
 
@@ -304,4 +369,38 @@ fn proposers_that_use_promises_decide_one_history_in_random_runs() {
 fn a_ballot_that_is_used_twice_lets_two_histories_be_decided() {
     let model = Consensus { attempts: [4, 2], promises: Promises::Uncounted, ..Consensus::correct(3, 2) };
     assert!((0..runs()).any(|seed| !walk(&model, seed, STEPS).0));
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
+fn proposers_that_prepare_ahead_decide_one_history_in_random_runs() {
+    let model = Consensus { attempts: [4, 4], promises: Promises::Ahead, ..Consensus::correct(3, 2) };
+    let mut longest = 0;
+    for seed in 0..runs() {
+        let (holds, last) = walk(&model, seed, STEPS);
+        assert!(holds, "run {seed}: {last:?}");
+        longest = last.proposers.iter().flat_map(|proposer| &proposer.decided).map(Vec::len).fold(longest, usize::max);
+    }
+    assert!(longest > 2, "{longest} changes in one history");
+}
+
+#[test]
+fn a_sole_voter_may_skip_the_sync_of_a_promise_only_for_its_own_proposer() {
+    let model = |syncs| Consensus { attempts: [2, 2], syncs, ..Consensus::correct(1, 2) };
+    model(Syncs::ButOwnPromises).checker().spawn_dfs().join().assert_properties();
+    model(Syncs::ButRemotePromises).checker().spawn_bfs().join().assert_any_discovery("one history");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_forwarded_change_never_follows_a_later_one_of_its_node_in_any_order_of_steps() {
+    let model = Consensus { attempts: [1, 2], deputy: Some(Deputy::Fenced), ..Consensus::correct(3, 2) };
+    model.checker().spawn_dfs().join().assert_properties();
+}
+
+#[test]
+fn a_deputy_without_a_last_round_applies_a_change_too_late() {
+    let model = Consensus { attempts: [1, 2], deputy: Some(Deputy::Unfenced), ..Consensus::correct(3, 2) };
+    let is_late = |seed| walk(&model, seed, STEPS).1.proposers[1].decided.contains(&vec![0, 1]);
+    assert!((0..runs()).any(is_late));
 }

@@ -4,6 +4,7 @@ use serde_json::{Value as Json, json};
 
 use crate::conflict::policy::To;
 use crate::document::{Edit, Write};
+use crate::engine::Limits;
 use crate::engine::test_cluster::TestCluster;
 use crate::history::audit::Kind;
 
@@ -210,4 +211,35 @@ fn a_vote_on_the_other_side_replaces_the_fallback_and_the_audit_says_so() {
     assert!((0..3).all(|node| id(&world, node).is_none() && world.get(node, "things/1")["f"] == 4));
     assert_eq!(world.replica(0).audit().counts().records.get(&Kind::Overruled), Some(&1));
     assert_eq!(world.replica(1).audit().counts().took["vote"].count(), 1);
+}
+
+#[test]
+fn an_escalation_that_a_catch_up_brings_counts_as_soon_as_readers_see_it() {
+    let mut world = TestCluster::with_limits(3, Limits { visited_at_once: 16, ..Limits::default() });
+    world.put(0, "policies/p", timeout("max"));
+    world.put(0, "things/1", json!({ "f": 0 }));
+    world.settle();
+    make_conflict(&mut world);
+    world.heal();
+    while (0..3).any(|node| id(&world, node).is_none()) {
+        world.drain_wires();
+        world.advance_time(1);
+    }
+    world.partition(&[0], &[1]);
+    world.partition(&[0, 1], &[2]);
+    // The wait of node 1 begins again, so it does not escalate by itself.
+    world.run(15_000);
+    world.restart(1, None);
+    (0..300).for_each(|n| world.put(0, &format!("alpha/{n}"), json!({ "n": n })));
+    world.run(8_000);
+    assert_eq!((shown(&world, 0).1, shown(&world, 1).1), (json!(9), json!(4)));
+
+    let note = format!("conflicts/{}", id(&world, 1).unwrap());
+    world.heal_but(&[(0, 2), (1, 2)]);
+    while world.get(1, &note) != world.get(0, &note) {
+        world.drain_wires();
+        world.advance_time(1);
+    }
+    assert!(world.replica(1).state().join_stage().is_some());
+    assert_eq!(world.get(1, "things/1")["f"], 9);
 }
