@@ -180,7 +180,7 @@ impl Default for Limits {
             live_window_bytes,
             batch_ops: OPS_MAX,
             report_bytes: live_window_bytes / 4,
-            parked_batches: 4096,
+            parked_batches: 16_384,
             parked_bytes: 32 << 20,
             frontier_dots: FRONTIER_DOTS_MAX,
             quarantine_batches: 4096,

@@ -33,8 +33,8 @@ pub use self::session::{ComparedSet, PieceHeader, SYMBOLS_MAX, SyncGoal, SyncMod
 
 /// The newest version of the protocol.
 pub const PROTOCOL: u16 = PROTOCOL_OF_0_6;
-/// It adds [`Message::Inquiry`]. The number also tells the nodes of 0.5 apart, so that an open
-/// [gate](super::members::gate) can refuse them.
+/// It adds [`Message::Inquiry`] and [`Message::PauseGossip`]. The number also tells the nodes of 0.5 apart, so that an
+/// open [gate](super::members::gate) can refuse them.
 pub const PROTOCOL_OF_0_6: u16 = 5;
 /// The newest version that Folkmoot 0.5 speaks, and the oldest that this program does.
 pub const PROTOCOL_OF_0_5: u16 = 4;
@@ -134,6 +134,8 @@ pub enum Message<'a> {
     RequiredLevel(u64),
     /// New ops.
     Batch(LiveBatch<'a>),
+    /// Asks the receiver to send no batches on this link (`true`), or to go on with new ones (`false`).
+    PauseGossip(bool),
     /// The ops that became durable at the sender since its last report on this link.
     Report(Vec<(Slot, u64)>),
     /// Sent regularly. `report`: as in [`Message::Report`]. `voters`: the version of the voters that the sender knows.
@@ -253,6 +255,7 @@ const ASK_HOST_METRICS: u8 = 62;
 const HOST_METRICS: u8 = 63;
 const INQUIRY: u8 = 64;
 const LACKING: u8 = 65;
+const PAUSE_GOSSIP: u8 = 66;
 
 impl Message<'_> {
     pub fn is_ballot(bytes: &[u8]) -> bool {
@@ -292,6 +295,7 @@ impl Message<'_> {
             Some(&COPIES) => "copies",
             Some(&INQUIRY) => "inquiry",
             Some(&LACKING) => "lacking",
+            Some(&PAUSE_GOSSIP) => "pause gossip",
             Some(&BASE) => "base",
             Some(&PART) => "part",
             Some(&REQUIRED_LEVEL) => "required level",
@@ -349,6 +353,7 @@ impl Message<'_> {
                 w.raw(&batch.signature);
                 w.raw(batch.ops);
             }
+            Message::PauseGossip(is_paused) => w.raw(&[PAUSE_GOSSIP, u8::from(*is_paused)]),
             Message::Report(report) => {
                 w.u8(REPORT);
                 write_pairs(&mut w, report);
@@ -531,6 +536,7 @@ impl Message<'_> {
                 let prompt = matches!(kind, BATCH_PROMPT | DEPENDENT_BATCH_PROMPT);
                 return Ok(Message::Batch(LiveBatch { batch: read_batch(r, names)?, dependencies, prompt }));
             }
+            PAUSE_GOSSIP => Message::PauseGossip(r.u8()? != 0),
             REPORT => Message::Report(read_pairs(&mut r, names)?),
             HEARTBEAT => {
                 let digests =

@@ -44,6 +44,8 @@ pub struct OpenBatch {
     /// False while it has only health results. These list no dependencies, so that they also reach a host that lags.
     is_dependent: bool,
     sent_us: u64,
+    /// Until this time, in µs, the group waits for a commit that others ask for.
+    held_until_us: u64,
     /// The previous group, if it is not sent yet.
     sealed: Option<SealedBatch>,
     /// The latest batches that were sent, oldest first. Only an ephemeral node keeps any.
@@ -74,6 +76,7 @@ impl OpenBatch {
             frontier: Frontier::at_start(clock),
             is_dependent: false,
             sent_us: 0,
+            held_until_us: 0,
             sealed: None,
             recent: VecDeque::new(),
             recent_bytes: 0,
@@ -109,9 +112,20 @@ impl OpenBatch {
         self.prompt = true;
     }
 
+    /// Lets a new group wait until this time. The ops of a group that has begun keep their earlier time.
+    pub fn hold_if_empty(&mut self, until_us: u64) {
+        if self.is_empty() {
+            self.held_until_us = until_us;
+        }
+    }
+
+    pub fn end_hold(&mut self) {
+        self.held_until_us = 0;
+    }
+
     /// The time at which the group must be sent, in µs.
     pub fn due_us(&self, limits: &Limits) -> u64 {
-        if self.is_empty() { u64::MAX } else { self.sent_us + limits.group_us }
+        if self.is_empty() { u64::MAX } else { self.held_until_us.max(self.sent_us + limits.group_us) }
     }
 
     /// True if the group is full or due. After an idle period, the first write is sent at once. Writes that follow
@@ -156,6 +170,7 @@ impl OpenBatch {
         };
         self.sealed = Some(SealedBatch { first, count, ops, dependencies, head, prompt });
         self.sent_us = now.mono_us;
+        self.end_hold();
         out.commit.request();
         out.statistics.batches_sent += 1;
     }
@@ -223,7 +238,7 @@ impl SealedBatch {
     }
 }
 
-/// Sends a batch to the nodes in `to`. Skips nodes that have no link or are lagging. Returns the number of receivers.
+/// Sends a batch to the nodes in `to`. Skips nodes that have no link or must catch up. Returns the number of receivers.
 pub(super) fn send_live(
     live: &LiveBatch<'_>,
     to: &[NodeId],
@@ -240,7 +255,7 @@ pub(super) fn send_live(
     let mut sent = 0;
     for peer in to {
         let shed = config.hooks.takes_rare_path();
-        let link = peers.link_mut(peer).filter(|link| link.established && !link.lagging && !link.is_held_back);
+        let link = peers.link_mut(peer).filter(|link| link.takes_live_batches());
         if !shed && let Some(link) = link {
             let (named, message) = &*encoded;
             link.on_batch_sent(last, message.len());

@@ -17,6 +17,7 @@ use crate::engine::message::LiveBatch;
 use crate::engine::outgoing::send_live;
 use crate::engine::rows::journal::PortableBatch;
 use crate::engine::sync::Synchronizer;
+use crate::engine::sync::pause::Congestion;
 use crate::engine::sync::request_clock::detect_cloned_node;
 use crate::engine::work::WorkBudget;
 use crate::engine::{Incident, Mutant, Output};
@@ -79,10 +80,7 @@ impl ParkedBatches {
             Err(NotApplied::Missing(awaited)) => {
                 self.pull_after_gap(&arrived, sync, &mut cx.link_context());
                 let is_new = self.park(&arrived, awaited, &mut cx.link_context());
-                // A batch that has found no room does not come again.
-                if !self.has_batch_until(last) && !cx.config.planted(Mutant::NeverAskedAgain) {
-                    sync.queue_pull(from, &mut cx.link_context());
-                }
+                self.report_congestion(&arrived, sync, &mut cx.link_context());
                 is_new
             }
             Err(NotApplied::Duplicate) => is_unforwarded,
@@ -110,6 +108,26 @@ impl ParkedBatches {
         let is_clock_current = cx.state.join_stage().is_none();
         if needs_catch_up && is_from_author && is_clock_current && !cx.config.planted(Mutant::NeverAskedAgain) {
             sync.queue_pull(from, cx);
+        }
+    }
+
+    /// Tells the catch-ups about a batch that cannot be applied, so that they can [pause](crate::engine::sync::pause)
+    /// its sender.
+    fn report_congestion(&self, arrived: &ArrivedBatch<'_>, sync: &mut Synchronizer, cx: &mut LinkContext<'_>) {
+        let ArrivedBatch { from, batch, .. } = *arrived;
+        if !self.has_batch_until(Dot::new(batch.replica, batch.last())) {
+            // A batch that has found no room does not come again.
+            if !cx.config.planted(Mutant::NeverAskedAgain) {
+                sync.queue_pull(from, cx);
+            }
+            return sync.on_congestion(from, Congestion::Full, cx);
+        }
+        // Other nodes need the batches that this one forwards, although it cannot apply them itself.
+        if next_hops(arrived, cx).is_empty()
+            && let Some(since_ms) = self.waits_since_ms(batch.replica)
+        {
+            let waited_ms = cx.now.mono_ms().saturating_sub(since_ms);
+            sync.on_congestion(from, Congestion::Waiting { waited_ms, bytes: self.bytes() }, cx);
         }
     }
 
@@ -266,11 +284,16 @@ fn try_apply(arrived: &ArrivedBatch<'_>, cx: &mut DataContext<'_>) -> Result<(),
     Ok(())
 }
 
-/// Forwards a batch along the tree, with the signature of its origin. In a full mesh, nobody forwards.
+/// The nodes to which this one forwards a batch. In a full mesh, nobody forwards.
+fn next_hops(arrived: &ArrivedBatch<'_>, cx: &LinkContext<'_>) -> Vec<NodeId> {
+    let origin = cx.state.replica_table().id(arrived.batch.replica).node;
+    cx.membership.tree().map(|tree| tree.next_hops(Some(&arrived.from), &origin)).unwrap_or_default()
+}
+
+/// Forwards a batch along the tree, with the signature of its origin.
 fn relay(arrived: &ArrivedBatch<'_>, cx: &mut LinkContext<'_>) {
-    let ArrivedBatch { from, batch, dependencies, ops } = *arrived;
-    let origin = cx.state.replica_table().id(batch.replica).node;
-    let to = cx.membership.tree().map(|tree| tree.next_hops(Some(&from), &origin)).unwrap_or_default();
+    let ArrivedBatch { batch, dependencies, ops, .. } = *arrived;
+    let to = next_hops(arrived, cx);
     if !to.is_empty() {
         let batch = Batch { ops: &batch.encode_ops(ops, OwnSlots), ..*batch };
         let live = LiveBatch { batch, dependencies: Dots::from_slice(dependencies), prompt: false };

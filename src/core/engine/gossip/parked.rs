@@ -132,6 +132,12 @@ impl ParkedBatches {
         Some((parked.from, parked.awaited))
     }
 
+    /// The time at which the first parked batch of a replica has arrived, in ms.
+    pub(super) fn waits_since_ms(&self, slot: Slot) -> Option<u64> {
+        let (_, first) = self.batches.range(Dot::new(slot, 0)..=Dot::new(slot, Dot::SEQ_MAX)).next()?;
+        Some(first.parked_ms)
+    }
+
     /// True if a parked batch ends with this op.
     pub(super) fn has_batch_until(&self, last: Dot) -> bool {
         let before = self.batches.range(Dot::new(last.slot(), 0)..=last).next_back();
@@ -194,7 +200,7 @@ impl ParkedBatches {
             return;
         }
         // A running catch-up may bring what the old batches wait for.
-        if !sync.puller().is_running() {
+        if !sync.puller().is_running() && !self.has_backlog() {
             self.drop_expired(cx);
         }
         let own = cx.own.id.node;

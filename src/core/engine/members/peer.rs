@@ -337,6 +337,10 @@ pub struct Link {
     pub lagging: bool,
     /// True while the peer counts as [expired](super::expiry). It gets no live batches either.
     pub is_held_back: bool,
+    /// True while the peer wants no live batches, because it needs its link for a catch-up.
+    pub(in crate::engine) is_paused_by_peer: bool,
+    /// True while this node has asked the peer for such a pause.
+    pub(in crate::engine) is_paused_by_us: bool,
     /// Until this time in ms, data of the peer counts as waiting for the link.
     pub backlog_until_ms: u64,
 }
@@ -374,6 +378,8 @@ impl Link {
             window_bytes: 0,
             lagging: false,
             is_held_back: false,
+            is_paused_by_peer: false,
+            is_paused_by_us: false,
             backlog_until_ms: 0,
         }
     }
@@ -389,6 +395,11 @@ impl Link {
         if self.established || matches!(message, Message::Hello(_) | Message::Refuse(_) | Message::Base(_)) {
             self.wire.send((peer, self.id), message, table, out);
         }
+    }
+
+    /// False if the peer must get new ops by a catch-up instead.
+    pub(in crate::engine) fn takes_live_batches(&self) -> bool {
+        self.established && !self.lagging && !self.is_held_back && !self.is_paused_by_peer
     }
 
     /// Records a sent batch that ends at `last`.

@@ -233,6 +233,11 @@ impl Replica {
                 }
             }
             Message::RequiredLevel(level) => self.membership.require_level(level, &self.config),
+            Message::PauseGossip(is_paused) => {
+                if let Some(link) = self.peers.link_mut(&peer) {
+                    link.is_paused_by_peer = is_paused;
+                }
+            }
             Message::Report(report) => self.on_report(peer, &report, now),
             Message::Heartbeat { digests, report, voters, has_data, times, attributes, status } => {
                 let cx = &mut lend!(members, self, now);

@@ -6,6 +6,7 @@
 //! | [`pull`], [`serve`] | the two sides of a catch-up |
 //! | [`joining`] | the receiver's join of the cells, in slices |
 //! | [`missing`], [`puller`], [`flow_control`] | when a catch-up runs, with which peer, and how fast |
+//! | [`pause`] | keeps live batches off a link that a catch-up needs |
 //! | [`source`], [`chunk`](super::message::chunk), [`staged`] | its cells: at the sender, on the link, and at the receiver |
 //! | [`request_clock`] | the clock in a request, and the search for forks |
 //! | [`reuse`], [`large`] | keep the progress of a catch-up that broke off, also within a large cell |
@@ -20,6 +21,7 @@ pub mod iblt;
 pub(crate) mod joining;
 pub(crate) mod large;
 pub(crate) mod missing;
+pub(crate) mod pause;
 pub(crate) mod pull;
 pub(crate) mod puller;
 pub(crate) mod reconcile;
@@ -33,6 +35,8 @@ pub(crate) mod unsent;
 
 #[cfg(test)]
 mod join_tests;
+#[cfg(test)]
+mod pause_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

@@ -148,7 +148,7 @@ impl Pull {
 impl Puller {
     pub(super) fn start_pull(&mut self, cx: &mut LinkContext<'_>) {
         // A session that waits for its link does not hold up others.
-        if self.is_running() || cx.now.mono_ms() < self.paused_until_ms {
+        if self.is_running() || self.awaits_parked || cx.now.mono_ms() < self.paused_until_ms {
             return;
         }
         while let Some((peer, purpose)) = self.take_next_session(cx) {

@@ -62,6 +62,9 @@ pub struct Puller {
     too_large_bytes: Option<u64>,
     /// No session starts before this time.
     pub(super) paused_until_ms: u64,
+    /// True from the end of a join until the batches that have waited for it are applied. No session starts meanwhile,
+    /// because it would fetch their ops again.
+    pub(super) awaits_parked: bool,
 }
 
 impl Puller {
@@ -83,6 +86,7 @@ impl Puller {
             next_session: u64::from_le_bytes(*seed),
             too_large_bytes: None,
             paused_until_ms: 0,
+            awaits_parked: false,
         }
     }
 
@@ -167,6 +171,11 @@ impl Puller {
     /// False if there is neither a session nor a join, or if the session waits for its link.
     pub(in crate::engine) fn is_running(&self) -> bool {
         self.join.is_some() || self.current.as_ref().is_some_and(|pull| pull.link.is_some())
+    }
+
+    /// True if no catch-up runs or waits for its start.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_running() && !self.awaits_parked && self.wanted.is_empty()
     }
 
     /// The factor for the time limit of a session with `peer`. A slow peer must not hold up a faster one.

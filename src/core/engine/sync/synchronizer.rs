@@ -3,6 +3,7 @@
 
 use super::check::{self, SelfChecker, ShardDigests};
 use super::joining::SliceOutcome;
+use super::pause::{Congestion, GossipPause};
 use super::puller::Puller;
 use super::serve::SyncServer;
 use super::unsent::{UnsentRefusal, UnsentWrites};
@@ -22,11 +23,17 @@ pub struct Synchronizer {
     puller: Puller,
     server: SyncServer,
     checker: SelfChecker,
+    pause: GossipPause,
 }
 
 impl Synchronizer {
     pub(in crate::engine) fn new(incarnation: &Incarnation, now: Now) -> Self {
-        Self { puller: Puller::new(incarnation), server: SyncServer::default(), checker: SelfChecker::new(now) }
+        Self {
+            puller: Puller::new(incarnation),
+            server: SyncServer::default(),
+            checker: SelfChecker::new(now),
+            pause: GossipPause::Off,
+        }
     }
 
     /// The state of this node's catch-ups.
@@ -53,7 +60,7 @@ impl Synchronizer {
         table: &PeerSlots,
         cx: &mut LinkContext<'_>,
     ) -> Result<(), DecodeError> {
-        let Self { puller, server, checker } = self;
+        let Self { puller, server, checker, .. } = self;
         match message {
             Message::SyncRequest { session, goal, clock } => server.on_sync_request(peer, session, goal, &clock, cx),
             Message::SyncSkip { session, cell, have } => server.on_sync_skip(peer, session, cell, have, cx.now),
@@ -115,10 +122,15 @@ impl Synchronizer {
         self.puller.join_unsent(writes, is_urgent, cx)
     }
 
-    /// Does one slice of the running join. After its last slice, call [`Self::start_next`].
+    /// Does one slice of the running join. After its last slice, apply the parked batches, and call
+    /// [`Self::start_next`].
     pub(in crate::engine) fn continue_join(&mut self, cx: &mut DataContext<'_>) -> SliceOutcome {
         let outcome = self.puller.join.as_mut().map(|join| join.advance(cx)).unwrap_or_default();
-        self.puller.join.take_if(|_| outcome.finished.is_some());
+        if let Some(join) = self.puller.join.take_if(|_| outcome.finished.is_some()) {
+            let (peer, _) = join.source();
+            self.puller.awaits_parked = true;
+            self.pause.on_caught_up(peer, &mut self.puller, &mut cx.link_context());
+        }
         outcome
     }
 
@@ -130,8 +142,24 @@ impl Synchronizer {
         }
     }
 
+    /// True from the last slice of a join until [`Self::start_next`].
+    pub(in crate::engine) fn awaits_parked(&self) -> bool {
+        self.puller.awaits_parked
+    }
+
+    /// True while this node is so far behind that its catch-ups need the whole link. See [`pause`](super::pause).
+    pub(in crate::engine) fn needs_link(&self) -> bool {
+        self.pause != GossipPause::Off
+    }
+
+    /// Call this if a batch from `peer` cannot be applied.
+    pub(in crate::engine) fn on_congestion(&mut self, peer: NodeId, congestion: Congestion, cx: &mut LinkContext<'_>) {
+        self.pause.on_congestion(peer, congestion, &self.puller, cx);
+    }
+
     /// Starts the next session that waits.
     pub(in crate::engine) fn start_next(&mut self, cx: &mut LinkContext<'_>) {
+        self.puller.awaits_parked = false;
         self.puller.start_pull(cx);
     }
 
@@ -188,7 +216,11 @@ impl Synchronizer {
     /// True if work waits for the next tick.
     pub(in crate::engine) fn has_work(&self) -> bool {
         let Self { server, puller, .. } = self;
-        server.has_work() || puller.is_reconciling() || puller.is_reusing() || puller.join.is_some()
+        server.has_work()
+            || puller.is_reconciling()
+            || puller.is_reusing()
+            || puller.join.is_some()
+            || puller.awaits_parked
     }
 
     pub(in crate::engine) fn on_tick(&mut self, cx: &mut LinkContext<'_>) {
@@ -199,6 +231,7 @@ impl Synchronizer {
         }
         self.server.work(cx);
         self.puller.check_pulls(cx);
+        self.pause.on_tick(&mut self.puller, cx);
         self.server.expire_sessions(cx);
         if self.puller.join.is_none() {
             self.checker.check_if_due(&mut self.puller, cx);
