@@ -82,22 +82,23 @@ pub struct ExpressionError {
 }
 
 /// Parses untrusted text. The parser also limits the depth, because brackets inside strings can mislead `too_deep`.
-pub(crate) fn parse_untrusted(text: &str) -> Result<(IdedExpr, SourceInfo), ExpressionError> {
-    parse_tree(text, || Parser::default().max_recursion_depth(NESTED_MAX as u16 + 1))
+/// `outline` has all brackets and conditionals of `text`, but may lack its literals.
+pub(crate) fn parse_untrusted(text: &str, outline: &str) -> Result<(IdedExpr, SourceInfo), ExpressionError> {
+    parse_tree(text, outline, || Parser::default().max_recursion_depth(NESTED_MAX as u16 + 1))
 }
 
 /// The parser recurses for each bracket, up to 96 times. A bracket takes 150 KB in a build without optimization. Only
 /// the used part of this stack takes memory.
 const PARSER_STACK_BYTES: usize = 32 << 20;
 
-fn parse_tree(text: &str, parser: fn() -> Parser) -> Result<(IdedExpr, SourceInfo), ExpressionError> {
+fn parse_tree(text: &str, outline: &str, parser: fn() -> Parser) -> Result<(IdedExpr, SourceInfo), ExpressionError> {
     let error = |line: usize, column: usize, cause: String| ExpressionError {
         text: shortened(text),
         line: line.max(1),
         column: column.max(1),
         cause,
     };
-    if let Some(cause) = too_deep(text) {
+    if let Some(cause) = too_deep(outline) {
         return Err(error(1, 1, cause));
     }
     // The parser is third-party code. If it panics, report an error in the text instead.
@@ -121,7 +122,7 @@ fn parse_tree(text: &str, parser: fn() -> Parser) -> Result<(IdedExpr, SourceInf
 impl Expression {
     /// Parses an expression in CEL. The error gives the position of the mistake.
     pub fn parse(text: &str) -> Result<Self, ExpressionError> {
-        parse_tree(text, Parser::default).map(|(tree, _)| Self::from_tree(text, tree))
+        parse_tree(text, text, Parser::default).map(|(tree, _)| Self::from_tree(text, tree))
     }
 
     /// Makes an expression from a parsed tree, or from a part of one. Errors quote `text`.

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use super::decided::OWNERS;
-use super::kinds::{kinds_of, may_have_lost_edits};
+use super::kinds::{kinds_of, may_have_lost_edits, possible_kind_conflicts};
 use super::packed::Document;
 use super::path;
 use super::view::{EXISTENCE_KEY, exists};
@@ -35,6 +35,11 @@ pub fn register_of(cell_key: &[u8]) -> Option<Cow<'_, str>> {
 pub fn registers_with_several_values(document: &Document) -> impl Iterator<Item = Cow<'_, str>> {
     let with_several = document.live_cells().filter(|cell| cell.live_entries().nth(1).is_some());
     with_several.filter_map(|cell| register_of(cell.key))
+}
+
+/// False if no register has siblings, so that no resolver has a say. This visits each cell, but decodes no value.
+pub fn may_have_siblings(document: &Document) -> bool {
+    registers_with_several_values(document).next().is_some() || !possible_kind_conflicts(document).is_empty()
 }
 
 /// The register itself, or its whole field if the register is a key of a map that competes with other types.
@@ -69,12 +74,17 @@ pub fn cells_of_register<'d>(document: &'d Document, register: &str) -> Vec<Cell
 
 /// A document that has only these registers. It is empty if `document` is hidden.
 pub fn excerpt<'r>(document: &Document, registers: impl IntoIterator<Item = &'r str>) -> Document {
+    let units: BTreeSet<&str> = registers.into_iter().map(|register| unit_of_reading(document, register)).collect();
+    let cells = units.into_iter().flat_map(|register| cells_of_register(document, register)).filter(CellRef::has_value);
+    with_cells(document, cells)
+}
+
+/// A document that has only these cells of `document`. It is empty if `document` is hidden.
+pub(super) fn with_cells<'d>(document: &'d Document, cells: impl Iterator<Item = CellRef<'d>>) -> Document {
     let mut excerpt = Document::default();
     if !exists(document) {
         return excerpt;
     }
-    let units: BTreeSet<&str> = registers.into_iter().map(|register| unit_of_reading(document, register)).collect();
-    let cells = units.into_iter().flat_map(|register| cells_of_register(document, register)).filter(CellRef::has_value);
     for cell in document.cell(EXISTENCE_KEY).into_iter().chain(document.cells_of(OWNERS)).chain(cells) {
         excerpt.put(cell.key, cell.packed);
     }

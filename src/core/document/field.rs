@@ -1,11 +1,14 @@
 //! Plans a write of one field, or of one key of a map: chooses the kind, checks that the write suits it, and calls the
 //! type in [`crdt`](crate::crdt).
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value as Json};
 
 use super::draft::{EditDrafts, EditRequest};
 use super::infer::{infer, infer_key};
 use super::kinds::{contested_cell, kinds_of};
+use super::map_keys;
 use super::packed::Document;
 use super::plan::PlanError;
 use super::reading::{self, effective_field};
@@ -503,6 +506,14 @@ impl<'p> FieldPlan<'p> {
 
     pub fn cells(&self) -> Vec<TypedCell<'p>> {
         reading::cells(self.document, self.plan.name, self.plan.writer.replica_table)
+    }
+
+    /// Like [`Self::cells`], as if the map in this field had only these keys.
+    pub fn cells_of_keys(&self, keys: &BTreeSet<String>) -> Vec<TypedCell<'p>> {
+        let cells = map_keys::cells_of_keys(self.document, self.plan.name, keys.iter().map(String::as_str));
+        let mut seen = Vec::new();
+        reading::unpack_cells(cells.into_iter(), self.plan.writer.replica_table, &mut seen);
+        seen
     }
 
     /// The kinds that readers count. It reads all cells only if there are edits inside an object, which may be hidden.

@@ -22,6 +22,11 @@ pub fn kinds_of(document: &Document, field: &str) -> FieldKinds {
     live_kinds(document, &CellKey { field, tag: 0, sub: b"" }.encode())
 }
 
+/// Returns the types of the keys of a map. The cost does not depend on the number of keys.
+pub(super) fn kinds_in_map(document: &Document, field: &str) -> FieldKinds {
+    live_kinds(document, &CellKey { field, tag: FieldKind::Map.tag(), sub: &[0] }.encode())
+}
+
 /// Returns how the types of a register relate to each other. The register is a field, or one key of a map.
 pub fn kind_relation(
     document: &Document,
@@ -148,7 +153,7 @@ pub enum KindRelation {
 /// The types of one key of a map.
 fn kinds_of_key(document: &Document, field: &str, key: &str) -> FieldKinds {
     // In nearly every map, all keys have the same type.
-    let mut kinds = live_kinds(document, &CellKey { field, tag: FieldKind::Map.tag(), sub: &[0] }.encode());
+    let mut kinds = kinds_in_map(document, field);
     if kinds.len() > 1 {
         kinds.retain(|kind| {
             let cell = document.cell(&map_cell_key(field, *kind, key));

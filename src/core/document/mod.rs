@@ -12,7 +12,8 @@
 //! [`expiry`] deletes a document after its time to live. [`collections`] lists the built-in collections, and
 //! [`json`] and [`toml`] read texts from outside. [`evolution`] checks and merges changes of a schema, and `names`
 //! applies renames. A [`path`] names a field, or one key of a map. [`leftovers`] are the cells that outlive a deletion.
-//! A [`Revision`] is a [`patch`], field by field. `docs/data/merges.md` states the rules.
+//! A [`Revision`] is a [`patch`], field by field. `named` and `map_keys` read only the parts of a document that a request
+//! names. `docs/data/merges.md` states the rules.
 //!
 //! This layer does not know the node's clock, or which peers are connected.
 
@@ -37,6 +38,8 @@ pub mod json;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod kinds;
 pub mod leftovers;
+mod map_keys;
+mod named;
 mod names;
 mod number;
 pub(crate) mod packed;
@@ -60,7 +63,10 @@ pub use crate::crdt::cell::{CellKey, CellRef, EntryRef};
 pub use address::{Address, AddressError};
 pub use builtin::builtin;
 pub use edit::{Indivisible, PathSet};
+pub use excerpt::may_have_siblings;
 pub use folkmoot_base::address;
+pub use map_keys::KeyLookup;
+pub use named::{NamedParts, PatchedParts};
 pub use packed::Document;
 pub use plan::{Edit, PlanError, PlannedOp, Planner, Write, plan};
 pub use revision::{Patch, PatchError, Revision};

@@ -14,6 +14,17 @@ use crate::crdt::value::LEVELS_MAX;
 /// Limits the bytes that one patch copies or measures. The limit is this factor times the maximum document size.
 /// Without a limit, a thousand short operations could take half a minute.
 const WORK_MAX: usize = 4;
+/// Limits the memory of the values that one patch copies or moves. Small objects take far more memory than text.
+const COPIED_TREE_BYTES_MAX: usize = 40 << 20;
+
+/// The memory that an object with members takes as a `serde_json::Value`. Its first node has room for eleven.
+pub const OBJECT_BYTES: usize = 576;
+/// The same for a list with elements, which has room for four.
+pub const LIST_BYTES: usize = 96;
+/// The memory of each value. It includes the spare room of a list or a node that has grown.
+pub const SLOT_BYTES: usize = 48;
+/// The allocator's share of a string or a key.
+pub const STRING_BYTES: usize = 32;
 
 /// Applies `patch` to `document`. The JSON text of the document never exceeds `bytes_max`. After an error, discard the
 /// document, because earlier operations may have changed it. Returns the changes that it made.
@@ -21,6 +32,7 @@ pub(super) fn apply_patch(document: &mut Value, patch: &Patch, bytes_max: usize)
     let mut edits = Vec::new();
     let mut bytes = text_bytes(document);
     let mut work = 0;
+    let mut copied = 0;
     for (index, operation) in patch.0.iter().enumerate() {
         let added = match operation {
             PatchOperation::Add(add) => Some(&add.value),
@@ -45,7 +57,10 @@ pub(super) fn apply_patch(document: &mut Value, patch: &Patch, bytes_max: usize)
                 return Err(format!("operation {index} makes the document larger than {bytes_max} bytes"));
             }
         }
-        if work > WORK_MAX * bytes_max {
+        if matches!(operation, PatchOperation::Copy(_) | PatchOperation::Move(_)) {
+            copied += added.map_or(0, tree_bytes);
+        }
+        if work > WORK_MAX * bytes_max || copied > COPIED_TREE_BYTES_MAX {
             return Err(format!("the operations up to {index} copy or move too much data: send fewer at once"));
         }
         let edit = |path: &Pointer, value: Option<&Value>| JsonEdit {
@@ -117,6 +132,18 @@ pub fn text_bytes(value: &Value) -> usize {
         Value::Array(items) => 2 + items.iter().map(|item| text_bytes(item) + 1).sum::<usize>(),
         Value::Object(members) => 2 + members.iter().map(|(key, item)| key.len() + 4 + text_bytes(item)).sum::<usize>(),
     }
+}
+
+/// The approximate memory of a value.
+pub fn tree_bytes(value: &Value) -> usize {
+    let member = |(key, item): (&String, &Value)| STRING_BYTES + key.len() + tree_bytes(item);
+    let content = match value {
+        Value::String(text) => STRING_BYTES + text.len(),
+        Value::Array(items) if !items.is_empty() => LIST_BYTES + items.iter().map(tree_bytes).sum::<usize>(),
+        Value::Object(members) if !members.is_empty() => OBJECT_BYTES + members.iter().map(member).sum::<usize>(),
+        _ => 0,
+    };
+    SLOT_BYTES + content
 }
 
 fn depth(value: &Value) -> usize {

@@ -327,7 +327,10 @@ impl DocumentPlan<'_> {
         for revised in &revision.fields {
             check_field_name(&revised.name)?;
             let mut field = self.field(document, &revised.name);
-            let seen = field.cells();
+            let seen = match &revised.only_keys {
+                Some(keys) => field.cells_of_keys(keys),
+                None => field.cells(),
+            };
             let intent = if is_written_whole(revised) { WriteMode::Set } else { WriteMode::Revise(revised) };
             match &revised.new {
                 Some(new) => field.write(&seen, |field| field.set(&seen, new, intent))?,

@@ -18,7 +18,7 @@ use crate::crdt::FieldKind;
 use crate::crdt::json::JsonEdit;
 use crate::crdt::object::PathSet;
 
-/// The maximum size of a document's JSON text after a JSON Patch. A request has the same limit.
+/// The maximum size of the JSON text that a JSON Patch works on. A request has the same limit.
 const PATCHED_BYTES_MAX: usize = 8 << 20;
 
 type JsonFields = Map<String, Json>;
@@ -74,6 +74,8 @@ pub(super) struct RevisedField {
     pub mentioned: MentionedParts,
     /// The operations of a JSON Patch that lead from `old` to `new`, if they are all inside the field.
     pub steps: Vec<JsonEdit>,
+    /// If this is set, the field is a map, and `old` and `new` are only about these keys. All others stay as they are.
+    pub only_keys: Option<BTreeSet<String>>,
 }
 
 /// The parts of a field that a patch mentions explicitly. They are written even if their value is unchanged, so that
@@ -170,7 +172,14 @@ impl RevisedField {
                 mentioned.paths.insert(vec![key.to_owned()]);
             }
         }
-        Self { name: name.to_owned(), old: Some(old.into()), new: Some(new.into()), mentioned, steps: Vec::new() }
+        Self {
+            name: name.to_owned(),
+            old: Some(old.into()),
+            new: Some(new.into()),
+            mentioned,
+            steps: Vec::new(),
+            only_keys: None,
+        }
     }
 
     /// Returns false if nothing is left to write.
@@ -233,6 +242,7 @@ fn merged(mut old: JsonFields, patch: JsonFields, schema: &Schema) -> Vec<Revise
             new,
             mentioned,
             steps: Vec::new(),
+            only_keys: None,
         })
     };
     patch.into_iter().filter_map(revise).collect()
@@ -296,8 +306,14 @@ fn patched(old: JsonFields, patch: json_patch::Patch) -> Result<Vec<RevisedField
 
 /// The fields that differ, and those for which `is_wanted` is true.
 fn compared(mut old: JsonFields, new: JsonFields, is_wanted: impl Fn(&str) -> bool) -> Vec<RevisedField> {
-    let revised =
-        |name, old, new| RevisedField { name, old, new, mentioned: MentionedParts::default(), steps: Vec::new() };
+    let revised = |name, old, new| RevisedField {
+        name,
+        old,
+        new,
+        mentioned: MentionedParts::default(),
+        steps: Vec::new(),
+        only_keys: None,
+    };
     let written = new.into_iter().map(|(name, new)| {
         let old = old.remove(&name);
         revised(name, old, Some(new))

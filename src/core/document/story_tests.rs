@@ -18,6 +18,7 @@ use crate::crdt::text::{self, TextEdit};
 use crate::crdt::{FieldKind, Value};
 
 mod folds;
+mod named_parts;
 mod objects;
 mod replicated_document;
 mod types;

@@ -150,7 +150,7 @@ impl DocumentView {
     }
 
     /// Returns the value of a field. Notes its siblings, and whether a quorum decides it.
-    fn read(
+    pub(super) fn read(
         &mut self,
         name: &str,
         seen: &[TypedCell<'_>],
@@ -299,8 +299,14 @@ impl FieldReadResult {
 /// The encoded value of a cell of the field `name`, if the cell is a register with one value. If the field has no other
 /// cell, readers see this value, whatever the schema says. Most fields are like this.
 fn single_value<'a>(cell: CellRef<'a>, name: &str) -> Option<&'a [u8]> {
-    let registers = [FieldKind::Contested.tag(), FieldKind::Lww.tag()];
-    let is_register = matches!(cell.key[1 + name.len()..], [tag] if registers.contains(&tag));
+    let [tag] = cell.key[1 + name.len()..] else { return None };
+    value_of_register(cell, tag)
+}
+
+/// The encoded value of a cell whose kind has this tag, if the cell is a register with one value.
+#[inline]
+pub(super) fn value_of_register(cell: CellRef<'_>, tag: u8) -> Option<&[u8]> {
+    let is_register = [FieldKind::Contested.tag(), FieldKind::Lww.tag()].contains(&tag);
     let mut values = cell.entries().filter_map(|entry| entry.value);
     values.next().filter(|_| is_register && values.next().is_none())
 }

@@ -278,12 +278,18 @@ fn history_rules(membership: &Membership, limits: &Limits) -> HistoryRules {
     HistoryRules { is_gate_open: membership.members().is_gate_open(LEVEL_OF_0_6), bytes_max: limits.history_bytes_max }
 }
 
+/// The longest time that a write waits for [the next commit](AwaitedDurability::NextCommit), in µs.
+pub const NEXT_COMMIT_US: u64 = 5_000;
+
 /// The durability that a writer waits for: none, this node's disk, or also the disks of other members. It decides how
 /// soon the write is committed, and whether peers acknowledge it at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AwaitedDurability {
     /// The writer does not wait. In a burst of such writes, the commit starts only when their group is sent.
     No,
+    /// The writer does not wait, and expects a commit soon. The write joins that one, and is sent with it. Otherwise
+    /// both happen after [`NEXT_COMMIT_US`].
+    NextCommit,
     /// The disk of this node. The commit starts at once.
     Here,
     /// Also the disks of other members. Each member reports as soon as the writes are on its disk.
@@ -429,11 +435,17 @@ impl LocalWrites {
             cx.link_context().flush_open_batch();
         }
         let is_burst = cx.open_batch.is_burst(&cx.config.limits, cx.now);
+        match awaited {
+            AwaitedDurability::No => {}
+            AwaitedDurability::NextCommit => cx.open_batch.hold_if_empty(cx.now.mono_us + NEXT_COMMIT_US),
+            AwaitedDurability::Here | AwaitedDurability::Members => cx.open_batch.end_hold(),
+        }
         let seq = self.apply_own(planned, is_large, at, cx);
         if awaited == AwaitedDurability::Members {
             cx.open_batch.request_prompt_reports();
         }
-        if awaited != AwaitedDurability::No || !is_burst {
+        let can_wait = awaited == AwaitedDurability::NextCommit || (awaited == AwaitedDurability::No && is_burst);
+        if !can_wait {
             cx.out.commit.request();
         }
         Ok(seq)

@@ -2,16 +2,18 @@
 //! filter go to the CEL interpreter, which is much slower. Both give the same results.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, Expr, LiteralValue, operators};
 use serde_json::{Number, Value as Json};
 use smallvec::SmallVec;
 
-use super::{FieldPath, FieldSource, KeyRanges};
+use super::{FieldPath, FieldSource, KeyRanges, SortKey};
 use crate::conflict::Expression;
 use crate::conflict::expression::subexpressions;
 use crate::conflict::variables::{StepBudget, Variables};
+use crate::document::KeyLookup;
 
 /// The names of the variables that stand for paths start with this character. No filter can contain such a name.
 const VARIABLE: char = '@';
@@ -31,8 +33,10 @@ pub(super) enum Condition {
     And(Box<[Condition; 2]>),
     Or(Box<[Condition; 2]>),
     Not(Box<Condition>),
+    /// The literal `true`.
+    Always,
     IsTrue(FieldPath),
-    /// The value equals one of the literals: `a == 1`, `a in [1, 2]`.
+    /// The value equals one of the literals: `a == 1`, `a in [1, 2]`. The strings come last, sorted.
     OneOf(FieldPath, Vec<Json>),
     /// The value is on this `side` of the literal: `a < 1`.
     Compare {
@@ -56,6 +60,7 @@ impl Condition {
     pub fn of(text: &str, node: &IdedExpr, paths: &[FieldPath]) -> Self {
         let native = match &node.expr {
             Expr::Call(call) => Self::of_call(text, call, paths),
+            Expr::Literal(LiteralValue::Boolean(on)) if *on.inner() => Some(Self::Always),
             _ => path_of(node, paths).map(|(_, path)| Self::IsTrue(path)),
         };
         native.unwrap_or_else(|| Self::interpreted(text, node, paths))
@@ -81,7 +86,9 @@ impl Condition {
             (operators::LOGICAL_OR, [a, b]) => Some(Self::Or(Box::new([part(a), part(b)]))),
             (operators::LOGICAL_NOT, [a]) => Some(Self::Not(Box::new(part(a)))),
             (operators::IN, [a, IdedExpr { expr: Expr::List(list), .. }]) => {
-                Some(Self::OneOf(path(a)?, list.elements.iter().map(literal).collect::<Option<_>>()?))
+                let mut literals: Vec<Json> = list.elements.iter().map(literal).collect::<Option<_>>()?;
+                literals.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
+                Some(Self::OneOf(path(a)?, literals))
             }
             (operators::IN, [a, b]) => Some(Self::Contains(path(b)?, literal(a)?.as_str()?.to_owned())),
             (operator, [a, b]) => match path(a) {
@@ -111,12 +118,16 @@ impl Condition {
             Self::And(both) => either_is(false, both, document, spent),
             Self::Or(both) => either_is(true, both, document, spent),
             Self::Not(inner) => inner.test(document, spent).map(|holds| !holds),
+            Self::Always => Ok(true),
             Self::IsTrue(path) => {
                 let value = path.read(document);
                 value.as_bool().ok_or_else(|| wrong_type(path, &value, "a boolean"))
             }
             Self::OneOf(path, literals) => {
                 let value = path.read(document);
+                if let Some(text) = value.as_str() {
+                    return Ok(literals.binary_search_by(|literal| literal.as_str().cmp(&Some(text))).is_ok());
+                }
                 let equals = |literal| compare(&value, literal).map_or_else(|| *value == *literal, Ordering::is_eq);
                 Ok(literals.iter().any(equals))
             }
@@ -125,11 +136,7 @@ impl Condition {
                 let order = compare(&value, literal).ok_or_else(|| wrong_type(path, &value, type_of(literal)))?;
                 Ok(order == *side || *or_equal && order.is_eq())
             }
-            Self::Contains(path, wanted) => match &*path.read(document) {
-                Json::Array(items) => Ok(items.iter().any(|item| item.as_str() == Some(wanted))),
-                Json::Object(members) => Ok(members.contains_key(wanted)),
-                other => Err(wrong_type(path, other, "a list")),
-            },
+            Self::Contains(path, wanted) => contains(path, wanted, document),
             Self::Cel(expression, paths) => interpret(expression, paths, document, spent),
         }
     }
@@ -142,20 +149,57 @@ impl Condition {
         }
     }
 
+    /// The paths whose value must equal one of a few literals, each with the keys of these literals.
+    pub fn required_keys(&self) -> Vec<(&FieldPath, Vec<SortKey>)> {
+        match self {
+            Self::And(both) => both.iter().flat_map(Self::required_keys).collect(),
+            Self::OneOf(path, literals) => {
+                let keys: Option<Vec<SortKey>> = literals.iter().map(SortKey::of_all_equal).collect();
+                Vec::from_iter(keys.map(|keys| (path, keys)))
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// The ids that a document can have if the condition is true. `None` means any id.
+    pub fn ids(&self) -> Option<BTreeSet<&str>> {
+        match self {
+            Self::And(both) => both.iter().filter_map(Self::ids).min_by_key(BTreeSet::len),
+            Self::Or(both) => Some(both[0].ids()?.into_iter().chain(both[1].ids()?).collect()),
+            Self::OneOf(path, literals) if path.0.is_empty() => {
+                Some(literals.iter().filter_map(Json::as_str).collect())
+            }
+            _ => None,
+        }
+    }
+
     /// The keys that the value at `indexed` can have if the condition is true. `None` means any key.
     pub fn ranges(&self, indexed: &FieldPath) -> Option<KeyRanges> {
         match self {
             Self::And(both) => both.iter().filter_map(|part| part.ranges(indexed)).reduce(|a, b| a.intersection(&b)),
             Self::Or(both) => Some(both[0].ranges(indexed)?.union(both[1].ranges(indexed)?)),
             Self::IsTrue(path) if path == indexed => Some(KeyRanges::equal(&Json::Bool(true))),
-            Self::OneOf(path, literals) if path == indexed => {
-                Some(literals.iter().map(KeyRanges::equal).fold(KeyRanges::default(), KeyRanges::union))
-            }
+            Self::OneOf(path, literals) if path == indexed => Some(KeyRanges::one_of(literals)),
             Self::Compare { path, side, or_equal, literal } if path == indexed => {
                 Some(KeyRanges::one_sided(literal, *side, *or_equal))
             }
             _ => None,
         }
+    }
+}
+
+fn contains(path: &FieldPath, wanted: &str, document: &dyn FieldSource) -> Result<bool, UndecidedReason> {
+    if let [field] = &path.0[..] {
+        match document.key(field, wanted) {
+            KeyLookup::Found(_) => return Ok(true),
+            KeyLookup::Missing => return Ok(false),
+            KeyLookup::Unknown => {}
+        }
+    }
+    match &*path.read(document) {
+        Json::Array(items) => Ok(items.iter().any(|item| item.as_str() == Some(wanted))),
+        Json::Object(members) => Ok(members.contains_key(wanted)),
+        other => Err(wrong_type(path, other, "a list")),
     }
 }
 

@@ -8,14 +8,18 @@ use cel::common::ast::{CallExpr, EntryExpr, Expr, LiteralValue, SelectExpr, Sour
 use serde_json::{Map, Value as Json};
 
 use super::condition::{Condition, UndecidedReason, variable};
-use super::{FieldMention, FieldPath, FieldSource, KeyRanges, QueryError, TypeCheck, hints};
+use super::outline::outline;
+use super::read_once::ReadOnce;
+use super::{FieldMention, FieldPath, FieldSource, KeyRanges, QueryError, SortKey, TypeCheck, hints};
 use crate::conflict::expression::{ExpressionError, parse_untrusted};
 use crate::conflict::variables::StepBudget;
 use crate::document::settings::EXPRESSION_BYTES_MAX;
 
-/// The maximum length of a filter. The parser and the evaluator recurse, so the length also limits their stack.
-pub const FILTER_BYTES_MAX: usize = EXPRESSION_BYTES_MAX;
-/// Each read of a field decodes it. A filter with more repeated reads than this decodes all its fields first, once.
+/// The maximum length of a filter. It is enough for a list of 400 UUIDs.
+pub const FILTER_BYTES_MAX: usize = 16 << 10;
+/// The maximum length of its [outline](super::outline).
+const OUTLINE_BYTES_MAX: usize = EXPRESSION_BYTES_MAX;
+/// Each read of a field decodes it. A filter with more repeated reads than this keeps the values that it has read.
 const REREADS_MAX: usize = 4;
 
 /// A condition on a document, in CEL: `power_state == "running" && memory_mb > 1024`.
@@ -33,8 +37,10 @@ pub struct Filter {
     text: String,
     condition: Condition,
     fields: BTreeSet<String>,
-    /// True if the fields are decoded first. See [`REREADS_MAX`].
-    reads_first: bool,
+    /// The keys that it reads, each after the name of its field.
+    keys: BTreeSet<[String; 2]>,
+    /// See [`REREADS_MAX`].
+    keeps_values: bool,
     mentions: Vec<FieldMention>,
 }
 
@@ -56,7 +62,15 @@ impl Filter {
         if text.trim().is_empty() {
             return Err(QueryError::at(text, 0, "the filter is empty: write a condition such as host == \"ash\""));
         }
-        let (mut tree, source) = parse_untrusted(text).map_err(|error| syntax_error(text, &error))?;
+        let outline = outline(text);
+        if outline.len() > OUTLINE_BYTES_MAX {
+            let cause = format!(
+                "the filter has over {OUTLINE_BYTES_MAX} bytes besides its strings and the values in its lists: write \
+                 a in [1, 2] instead of a == 1 || a == 2"
+            );
+            return Err(QueryError::at(text, 0, cause));
+        }
+        let (mut tree, source) = parse_untrusted(text, &outline).map_err(|error| syntax_error(text, &error))?;
         let mut names = PathRewriter {
             text,
             source,
@@ -70,7 +84,8 @@ impl Filter {
         Ok(Self {
             text: text.to_owned(),
             condition: compile(text, &tree, &names.paths),
-            reads_first: names.reads > fields.len() + REREADS_MAX,
+            keys: names.paths.iter().filter_map(|path| path.0.first_chunk().cloned()).collect(),
+            keeps_values: names.reads > fields.len() + REREADS_MAX,
             fields,
             mentions: names.mentions,
         })
@@ -94,11 +109,10 @@ impl Filter {
 
     /// Like [`Filter::test`]. All parts of the filter share the budget in `spent`, and add their cost to it.
     pub fn test_within(&self, document: &dyn FieldSource, spent: &StepBudget) -> Result<bool, UndecidedReason> {
-        if !self.reads_first {
+        if !self.keeps_values {
             return self.condition.test(document, spent);
         }
-        let fields = self.fields.iter().filter_map(|name| Some((name.clone(), document.field(name)?.into_owned())));
-        self.condition.test(&(document.id(), &fields.collect::<Map<_, _>>()), spent)
+        self.condition.test(&ReadOnce::new(document, &self.fields, &self.keys), spent)
     }
 
     /// True if the filter needs no CEL interpreter. Such a filter is about as fast as a read of the document.
@@ -119,6 +133,16 @@ impl Filter {
     /// The keys that a matching document can have at `path`. `None` if the filter does not restrict them.
     pub fn ranges(&self, path: &FieldPath) -> Option<KeyRanges> {
         self.condition.ranges(path)
+    }
+
+    /// The paths at which a matching document has one of a few values, each with the keys of these values.
+    pub fn required_keys(&self) -> Vec<(&FieldPath, Vec<SortKey>)> {
+        self.condition.required_keys()
+    }
+
+    /// The ids that a matching document can have. `None` if the filter does not list them.
+    pub fn ids(&self) -> Option<BTreeSet<&str>> {
+        self.condition.ids()
     }
 
     /// Starts a check of the types that the filter expects.

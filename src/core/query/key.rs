@@ -51,6 +51,11 @@ impl SortKey {
         }
     }
 
+    /// The key of every value that equals a literal. `None` for a large number, which CEL rounds to compare it.
+    pub(super) fn of_all_equal(literal: &Json) -> Option<Self> {
+        literal.as_f64().is_none_or(|float| float.abs() < EXACT_MAX).then(|| Self::of(literal))
+    }
+
     /// The key of a value that is too large to read for an index. Every lookup returns the documents with this key.
     pub fn unread() -> Self {
         Self(smallvec![UNREAD])
@@ -159,6 +164,11 @@ impl KeyRanges {
         Self::of(equal_keys(literal).0)
     }
 
+    pub(super) fn one_of(literals: &[Json]) -> Self {
+        // The union sorts the ranges, and joins those that overlap.
+        Self::default().union(Self(literals.iter().map(|literal| equal_keys(literal).0).collect()))
+    }
+
     /// The keys of the literal's type on one side of it.
     pub(super) fn one_sided(literal: &Json, side: Ordering, or_equal: bool) -> Self {
         let (equal, is_exact) = equal_keys(literal);
@@ -183,7 +193,10 @@ impl KeyRanges {
     pub(super) fn intersection(&self, other: &Self) -> Self {
         let common =
             |a: &Range<SortKey>, b: &Range<SortKey>| (&a.start).max(&b.start).clone()..(&a.end).min(&b.end).clone();
-        let all = self.0.iter().flat_map(|a| other.0.iter().map(move |b| common(a, b)));
+        let all = self.0.iter().flat_map(|a| {
+            let from_a = &other.0[other.0.partition_point(|b| b.end <= a.start)..];
+            from_a.iter().take_while(move |b| b.start < a.end).map(move |b| common(a, b))
+        });
         Self(all.filter(|range| !range.is_empty()).collect())
     }
 

@@ -12,7 +12,9 @@ mod filter;
 mod hints;
 mod index;
 mod key;
+mod outline;
 mod path;
+mod read_once;
 mod reader;
 #[cfg(test)]
 mod tests;
@@ -23,6 +25,6 @@ pub use error::QueryError;
 pub use filter::{FILTER_BYTES_MAX, Filter};
 pub use index::SecondaryIndex;
 pub use key::{KEY_TEXT_BYTES_MAX, KeyRanges, SortKey};
-pub use path::{Column, FieldMention, FieldPath, FieldSource, shorthands};
+pub use path::{COLUMNS_BYTES_MAX, Column, FieldMention, FieldPath, FieldSource, shorthands};
 pub use reader::{FieldReader, FieldReaderContext, ResolveFn};
 pub use types::TypeCheck;

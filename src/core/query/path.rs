@@ -6,7 +6,10 @@ use std::fmt;
 use serde_json::{Map, Value as Json};
 
 use super::{Filter, QueryError, hints};
+use crate::document::{KeyLookup, NamedParts};
 
+/// The maximum length of a list of columns. An answer repeats the selected names for each document.
+pub const COLUMNS_BYTES_MAX: usize = 1024;
 /// The maximum number of names in a list of columns.
 const COLUMNS_MAX: usize = 32;
 
@@ -21,6 +24,11 @@ pub trait FieldSource {
     fn id(&self) -> &str;
     /// The resolved value of a field. `None` if the document does not have the field.
     fn field(&self, name: &str) -> Option<Cow<'_, Json>>;
+
+    /// One key of a field, if the source can read it faster than the whole field.
+    fn key(&self, _field: &str, _key: &str) -> KeyLookup<'_> {
+        KeyLookup::Unknown
+    }
 }
 
 /// An id, and all fields of the document.
@@ -91,8 +99,21 @@ impl FieldPath {
             Cow::Owned(mut value) => value.get_mut(key).map(|member| Cow::Owned(member.take())),
         };
         let contained = || member(document.field(self.shorthand_field(document.collection())?)?, field);
-        let value = document.field(field).or_else(contained).and_then(|value| keys.iter().try_fold(value, member));
-        value.unwrap_or(Cow::Owned(Json::Null))
+        let (value, keys) = match keys.first().map_or(KeyLookup::Unknown, |key| document.key(field, key)) {
+            KeyLookup::Found(value) => (Some(value), &keys[1..]),
+            KeyLookup::Missing => (None, keys),
+            KeyLookup::Unknown => (document.field(field).or_else(contained), keys),
+        };
+        value.and_then(|value| keys.iter().try_fold(value, member)).unwrap_or(Cow::Owned(Json::Null))
+    }
+
+    /// Adds the parts of a document that [`FieldPath::read`] needs.
+    pub fn add_to(&self, parts: &mut NamedParts, collection: &str) {
+        let Some(field) = self.field() else { return };
+        parts.add(field, self.0.get(1).map(String::as_str));
+        if let Some(container) = self.shorthand_field(collection) {
+            parts.add(container, Some(field));
+        }
     }
 }
 

@@ -10,7 +10,8 @@ use crate::clock::ReplicaTable;
 use crate::conflict::detector::id_of;
 use crate::crdt::collaborative::WHOLE_BYTES_MAX;
 use crate::document::address::collection_of;
-use crate::document::{CellRef, Document, DocumentView, FieldReadResult, Schema};
+use crate::document::patch::text_bytes;
+use crate::document::{CellRef, Document, DocumentView, FieldReadResult, KeyLookup, Schema};
 
 /// A string of up to this many bytes is as fast to read as a number.
 const SHORT_MAX: usize = 64;
@@ -94,7 +95,7 @@ impl FieldSource for FieldReader<'_> {
         match FieldReadResult::of(self.document, name, self.context.schema, self.context.replica_table) {
             FieldReadResult::Missing => None,
             FieldReadResult::Plain(value) => {
-                if value.is_array() || value.is_object() || value.as_str().is_some_and(|text| text.len() > SHORT_MAX) {
+                if is_long(&value) {
                     let cells = self.cells_of(name).map(|cell| cell.key.len() + cell.packed.len());
                     self.decoded.set(self.decoded.get() + cells.sum::<usize>());
                 }
@@ -106,6 +107,20 @@ impl FieldSource for FieldReader<'_> {
             }
         }
     }
+
+    fn key(&self, field: &str, key: &str) -> KeyLookup<'_> {
+        let lookup = KeyLookup::of(self.document, field, key, self.context.schema, self.context.replica_table);
+        if let KeyLookup::Found(value) = &lookup
+            && is_long(value)
+        {
+            self.decoded.set(self.decoded.get() + text_bytes(value));
+        }
+        lookup
+    }
+}
+
+fn is_long(value: &Json) -> bool {
+    value.is_array() || value.is_object() || value.as_str().is_some_and(|text| text.len() > SHORT_MAX)
 }
 
 impl std::fmt::Debug for FieldReaderContext<'_> {

@@ -5,6 +5,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::condition::Condition;
 use super::*;
+use crate::document::settings::EXPRESSION_BYTES_MAX;
 
 fn test(filter: &str, document: &Json) -> Result<bool, UndecidedReason> {
     Filter::parse(filter).unwrap().test(&("vm-1", document.as_object().unwrap()))
@@ -153,12 +154,37 @@ fn an_unknown_name_in_the_place_of_a_value_may_lack_quotes() {
 #[test]
 fn the_longest_and_deepest_filters_do_not_overflow_the_stack() {
     for (start, link) in [("a", "+a"), ("a", "||a"), ("a", ".a"), ("a", "[0]"), ("a", "<a"), ("", "!"), ("", "(")] {
-        let text = format!("{start}{}", link.repeat((FILTER_BYTES_MAX - start.len()) / link.len()));
-        let _ = Filter::parse(&text).map(|filter| filter.matches("", &Map::new()));
+        for bytes in [EXPRESSION_BYTES_MAX, FILTER_BYTES_MAX] {
+            let text = format!("{start}{}", link.repeat((bytes - start.len()) / link.len()));
+            let _ = Filter::parse(&text).map(|filter| filter.matches("", &Map::new()));
+        }
     }
     // The brackets in the strings hide the real depth from a simple count.
     assert!(Filter::parse(&format!("{}1{}", "[']',".repeat(150), "]".repeat(150))).is_err());
-    assert!(Filter::parse(&"a".repeat(FILTER_BYTES_MAX + 1)).unwrap_err().cause.contains("at most 1024"));
+    assert!(Filter::parse(&"a".repeat(FILTER_BYTES_MAX + 1)).unwrap_err().cause.contains("at most 16384"));
+}
+
+#[test]
+fn only_literals_make_a_filter_long() {
+    let ids = Vec::from_iter((0..500).map(|n| format!("[{n}]?(a-\"b\"\\\n)")));
+    let filter = Filter::parse(&format!("id in {} && n in {:?}", json!(ids), Vec::from_iter(-50..50))).unwrap();
+    let fields = Map::from_iter([("n".to_owned(), json!(-7))]);
+    assert!(filter.matches(&ids[321], &fields) && !filter.matches("other", &fields));
+    assert_eq!(filter.ids(), Some(ids.iter().map(String::as_str).collect()));
+
+    // In each of these, the parser would not take the operators as part of a string.
+    let chain = "+a".repeat(1_000);
+    for start in ["a", "a ='", "a &'", r"r'\'", "a //'\n", "`'`", "\"\"\"\"a\"\"\"", r"'\q", "'\n", "[1,1"] {
+        let error = Filter::parse(&format!("{start}{chain}'")).unwrap_err();
+        assert!(error.cause.contains("besides its strings"), "{start}: {}", error.cause);
+    }
+}
+
+#[test]
+fn a_filter_with_many_reads_still_knows_the_shorthands() {
+    let fields = Map::from_iter([("size".to_owned(), json!({"cpus": 2}))]);
+    let filter = Filter::parse(&["cpus == 2"; 8].join(" && ")).unwrap();
+    assert_eq!(filter.test(&("vms", "a", &fields)), Ok(true));
 }
 
 fn scalar() -> impl Strategy<Value = Json> {

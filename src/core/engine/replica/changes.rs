@@ -21,8 +21,9 @@ use crate::engine::{Event, Now, Replica, partition};
 const READ_BY_ENGINE: [&str; 6] =
     [member::COLLECTION, schemas::COLLECTION, POLICIES, ADVISOR, fence::COLLECTION, vms::COLLECTION];
 
+/// The note of an escalation counts too, because it changes the cached result of its conflict.
 pub(super) fn is_read_by_engine(name: &str) -> bool {
-    READ_BY_ENGINE.contains(&collection_of(name))
+    READ_BY_ENGINE.contains(&collection_of(name)) || collection_of(name) == conflicts::escalation::COLLECTION
 }
 
 impl Replica {
@@ -76,7 +77,7 @@ impl Replica {
     /// Does the next slice of a catch-up's join, or applies some of the batches that have waited for it. Each tick calls
     /// this. A second call with the same time does nothing, so a driver can make it a step of its own before the tick.
     pub fn continue_join(&mut self, now: Now) {
-        let has_work = self.state.join_stage().is_some() || self.parked.has_backlog();
+        let has_work = self.state.join_stage().is_some() || self.parked.has_backlog() || self.sync.awaits_parked();
         if !has_work || self.joined_us.replace(now.mono_us) == Some(now.mono_us) {
             return;
         }
@@ -102,6 +103,8 @@ impl Replica {
             self.membership.on_synced(has_data);
             self.salvaged.retry();
             self.out.emit(event);
+        }
+        if self.sync.awaits_parked() && !self.parked.has_backlog() {
             self.sync.start_next(&mut lend!(links, self, now));
         }
         self.state.refresh_clock_caches();

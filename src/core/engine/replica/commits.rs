@@ -17,9 +17,19 @@ impl Replica {
         &self.disk
     }
 
-    /// Commits the batches of peers without the usual pause. Call this before you wait until they are durable.
+    /// Commits the writes and the batches of peers that nobody has waited for, without the usual pause. Call this before
+    /// you wait until they are durable.
     pub fn commit_now(&mut self, now: Now) {
         self.out.commit.expedite();
+        self.commit_own_writes(now);
+    }
+
+    /// Like [`Replica::commit_now`], but the batches of peers alone start no commit.
+    pub fn commit_own_writes(&mut self, now: Now) {
+        if !self.group.is_empty() {
+            self.group.end_hold();
+            self.out.commit.request();
+        }
         self.finish_step(now);
     }
 

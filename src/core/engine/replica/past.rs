@@ -70,7 +70,15 @@ impl Replica {
             self.peers.iter().filter(|(_, peer)| peer.established().is_some() && !peer.replica.is_some_and(is_fenced));
         let peers = trusted.map(|(node, _)| *node).collect();
         let repaired = self.out.statistics.entries_mended;
-        ArchiveContext { live: self.live_state_info(), peers, wall_ms: now.wall_ms, mono_ms: now.mono_ms(), repaired }
+        let is_link_needed = self.sync.needs_link();
+        ArchiveContext {
+            live: self.live_state_info(),
+            peers,
+            is_link_needed,
+            wall_ms: now.wall_ms,
+            mono_ms: now.mono_ms(),
+            repaired,
+        }
     }
 
     /// The present state, as a base of the archive.

@@ -238,7 +238,9 @@ impl HistoryExchange {
             }
             None => {}
         }
-        if self.download.is_none() && (!self.queries.is_empty() || self.is_round_due(archive, now)) {
+        if self.download.is_none()
+            && (!self.queries.is_empty() || !now.is_link_needed && self.is_round_due(archive, now))
+        {
             self.round.clone_from(&now.peers);
             self.round.rotate_left(self.id as usize % now.peers.len().max(1));
             if self.queries.is_empty() && self.pause_ms == self.timeout_ms {

@@ -99,6 +99,7 @@ impl Host {
 
     fn now(&self, ms: u64) -> ArchiveContext {
         ArchiveContext {
+            is_link_needed: false,
             live: self.live.clone(),
             peers: Vec::new(),
             wall_ms: ms + self.ahead_ms,

@@ -82,6 +82,8 @@ pub struct ArchiveContext {
     pub live: LiveStateInfo,
     /// The peers with a link.
     pub peers: Vec<NodeId>,
+    /// True while catch-ups need the whole link. The missing history waits, because it is as large again.
+    pub is_link_needed: bool,
     /// The current time, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
     /// The monotonic time, in milliseconds.
