@@ -1,7 +1,9 @@
 //! Finds the text of a scenario for `sim` and `chaos`: a built-in one, or a file.
 
+use std::fs::File;
 use std::path::Path;
 
+use folkmoot_system::files::{HANDWRITTEN_BYTES_MAX, read_text};
 use folkmoot_terminal::exit::Error;
 
 macro_rules! built_in {
@@ -25,7 +27,7 @@ impl Source {
         if let Some(text) = built_in(path) {
             return Ok(Self { name, text: text.to_owned() });
         }
-        match std::fs::read_to_string(path) {
+        match File::open(path).and_then(|file| read_text(file, HANDWRITTEN_BYTES_MAX)) {
             Ok(text) => Ok(Self { name, text }),
             Err(error) => Err(Error::Usage(format!(
                 "cannot read {name}: {error}. Name a TOML file, or one of these scenarios:\n{}",

@@ -190,8 +190,12 @@ impl SimHost {
 
     /// Writes as a client does: also the values that are unchanged.
     pub(super) fn write(&self, writes: &[(Address, Write)]) -> Result<(), WriteError> {
+        self.write_awaiting(writes, AwaitedDurability::Here)
+    }
+
+    fn write_awaiting(&self, writes: &[(Address, Write)], awaited: AwaitedDurability) -> Result<(), WriteError> {
         let documents = writes.iter().map(|(address, _)| address.to_string()).collect();
-        let written = self.step(documents, |replica, now| replica.write(writes, AwaitedDurability::Here, now));
+        let written = self.step(documents, |replica, now| replica.write(writes, awaited, now));
         written.map(drop).map_err(|error| WriteError::of(writes, error))
     }
 
@@ -348,6 +352,23 @@ impl Host for SimHost {
             Poll::Pending
         })
         .await
+    }
+
+    fn prepare_ahead(&self, names: Vec<String>) {
+        self.step(Vec::new(), |replica, now| replica.prepare_ahead(&names, now));
+    }
+
+    fn edit_before_next_commit(
+        &self,
+        address: &Address,
+        edits: impl FnOnce(&Replica) -> Vec<Edit>,
+    ) -> Result<(), WriteError> {
+        let write = Write::Edits(self.read_replica(edits)).skip_unchanged_edits();
+        self.write_awaiting(&[(address.clone(), write)], AwaitedDurability::No)
+    }
+
+    fn commit_now(&self) {
+        self.step(Vec::new(), Replica::commit_own_writes);
     }
 
     fn edit_with(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError> {

@@ -115,6 +115,8 @@ probes! {
     GuardedByAnother, "a decision is refused because another client holds the document's lock";
     StaleTokenDecidesNothing, "a decision is refused because its lock token is old";
     TaskClaimed, "a worker claims a task";
+    TaskClaimedWithReport, "a worker gets its next task with the answer to a report";
+    TaskClaimRepeated, "a repeated report gets the task that its first try has claimed";
     TaskFollowed, "a worker claims a task that has prerequisites";
     TaskLapsed, "a task is taken back after the lease of its worker ran out";
     TaskLost, "a worker writes for a task that another worker has claimed since";

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use folkmoot_fleet::deciding::DecideError;
 use folkmoot_fleet::leases::LockError;
-use folkmoot_fleet::tasks::{Claim, Ended, Hold, Queue, Renewed, Task, TaskError, TaskState, Tasks};
+use folkmoot_fleet::tasks::{Claim, Ended, Hold, NextClaim, Queue, Renewed, Reported, TaskError, TaskState, Tasks};
 use serde_json::json;
 
 use super::fitting::{CPUS, Guests, check_capacity};
@@ -96,6 +96,8 @@ enum Request {
     Start(String, Hold),
     Renew(String, Hold),
     End(String, Hold, Ended),
+    /// Also claims the next task of this queue, with this lease.
+    EndAndClaim(String, Hold, Ended, String, Duration),
 }
 
 #[derive(Debug)]
@@ -103,7 +105,7 @@ enum Answer {
     Claimed(Box<Claim<Duration>>),
     Started,
     Renewed(Box<Renewed<Duration>>),
-    Ended(Box<Task>),
+    Ended(Box<Reported<Duration>>),
     /// No node would answer otherwise.
     Refused,
     /// Another node may serve the request, or this one later.
@@ -139,6 +141,8 @@ struct Job {
     ends_us: u64,
     /// Once it has been sent, a report stays the same.
     report: Option<Ended>,
+    /// True if the report also asks for the next task.
+    claims_next: bool,
 }
 
 #[derive(Debug, Default)]
@@ -237,7 +241,15 @@ impl Workers {
         if let Ended::Done { result } = &report {
             self.prerequisites.reported.entry(task.clone()).or_default().push(result.clone());
         }
-        self.send(world, id, Request::End(task, hold, report));
+        let request = match &shift.wanted {
+            Wanted::Next(queue, _)
+                if job.claims_next && matches!(report, Ended::Done { .. } | Ended::Failed { .. }) =>
+            {
+                Request::EndAndClaim(task, hold, report, queue.clone(), shift.lease)
+            }
+            _ => Request::End(task, hold, report),
+        };
+        self.send(world, id, request);
     }
 
     fn send(&mut self, world: &mut World, id: WorkerId, request: Request) {
@@ -255,7 +267,13 @@ impl Workers {
         if is_served {
             world.begin_flow(node, None, move |host| async move {
                 let answer = serve(&host, &name, request, allows_provisional).await.unwrap_or_else(answer_of);
-                host.report(move |programs, world| programs.tasks.workers.on_answer(world, id, turn, answer));
+                host.report(move |programs, world| {
+                    let workers = &mut programs.tasks.workers;
+                    if workers.all.get(&id).is_none_or(|worker| worker.turn != turn) {
+                        undo_next_claim(world, node, &answer);
+                    }
+                    workers.on_answer(world, id, turn, answer);
+                });
             });
         }
     }
@@ -267,10 +285,38 @@ impl Workers {
         let renews_us = asked_us + worker.shift.lease.as_micros() as u64 / 3;
         worker.refusals = if matches!(answer, Answer::Unavailable) { worker.refusals + 1 } else { 0 };
         let mut pause_us = NEXT_US;
+        let mut first_asked_us = asked_us;
+        let answer = match (answer, &worker.job) {
+            (Answer::Ended(reported), Some(job)) => {
+                let Reported { task, next } = *reported;
+                self.attempts.on_acknowledged(world, node, job.run);
+                world.note(node, None, What::Write, || {
+                    format!("run {} has reported on <{}>: {:?}", job.run, job.task, job.report)
+                });
+                world.probes.reached(match task.state {
+                    _ if task.provisional => Probe::ReportSaved,
+                    TaskState::Cancelled => Probe::TaskCancelled,
+                    TaskState::Failed => Probe::TaskFailed,
+                    _ => Probe::TaskDone,
+                });
+                let Some(claim) = next else {
+                    self.all.remove(&id);
+                    return;
+                };
+                world.probes.reached(Probe::TaskClaimedWithReport);
+                if claim.task.state == TaskState::Running {
+                    world.probes.reached(Probe::TaskClaimRepeated);
+                    // An earlier try of the report has made this claim.
+                    first_asked_us = job.ends_us;
+                }
+                Answer::Claimed(claim.into())
+            }
+            (answer, _) => answer,
+        };
         match (answer, &mut worker.job) {
             (Answer::Claimed(claim), _) => {
                 let Claim { task, results, grant, .. } = &*claim;
-                let (run, verdict) = self.attempts.on_claim(world, node, asked_us, &claim);
+                let (run, verdict) = self.attempts.on_claim(world, node, first_asked_us, &claim);
                 world.record_verdict(node, verdict.and(self.prerequisites.check_start(&task.id, results)));
                 world.note(node, None, What::Write, || format!("run {run} claims <{}>: {:?}", task.id, claim.hold()));
                 world.probes.reached(Probe::TaskClaimed);
@@ -282,11 +328,13 @@ impl Workers {
                     worker.shift.fate = Fate::Succeeds;
                 }
                 let attempt_id = task.attempt_id.clone().filter(|_| worker.shift.client == Client::Current);
+                let claims_next = attempt_id.is_some() && self.rng.happens(0.6);
                 let hold = Hold { token: grant.token, attempt_id };
                 let ends_us = world.now_us + worker.shift.work.as_micros() as u64;
                 let (cpus, expires) = (task.requires.needs.get(CPUS), grant.expires);
+                let task = task.id.clone();
                 worker.job =
-                    Some(Job { run, task: task.id.clone(), hold, cpus, expires, renews_us, ends_us, report: None });
+                    Some(Job { run, task, hold, cpus, expires, renews_us, ends_us, report: None, claims_next });
             }
             (Answer::Started, _) => worker.shift.starts = false,
             (Answer::Renewed(renewed), Some(job)) => {
@@ -296,20 +344,6 @@ impl Workers {
                 world.probes.reached_if(Probe::TaskLeasedAfterHeal, renewed.grant.token > job.hold.token);
                 worker.is_offline = renewed.provisional;
                 (job.hold.token, job.expires, job.renews_us) = (renewed.grant.token, renewed.grant.expires, renews_us);
-            }
-            (Answer::Ended(task), Some(job)) => {
-                self.attempts.on_acknowledged(world, node, job.run);
-                world.note(node, None, What::Write, || {
-                    format!("run {} has reported on <{}>: {:?}", job.run, job.task, job.report)
-                });
-                world.probes.reached(match task.state {
-                    _ if task.provisional => Probe::ReportSaved,
-                    TaskState::Cancelled => Probe::TaskCancelled,
-                    TaskState::Failed => Probe::TaskFailed,
-                    _ => Probe::TaskDone,
-                });
-                self.all.remove(&id);
-                return;
             }
             (Answer::Refused, Some(job)) if worker.shift.is_stubborn && job.report.is_none() => {
                 (worker.shift.starts, worker.shift.renews) = (false, false);
@@ -363,8 +397,25 @@ async fn serve(host: &SimHost, worker: &str, request: Request, allows_provisiona
         }
         Request::Start(id, hold) => tasks.start(&id, hold).await.map(|_| Answer::Started)?,
         Request::Renew(id, hold) => Answer::Renewed(tasks.renew(&id, hold).await?.into()),
-        Request::End(id, hold, ended) => Answer::Ended(tasks.end(&id, hold, &ended).await?.into()),
+        Request::End(id, hold, ended) => {
+            Answer::Ended(Reported { task: tasks.end(&id, hold, &ended).await?, next: None }.into())
+        }
+        Request::EndAndClaim(id, hold, ended, queue, lease) => {
+            let queue = Queue::on(host.clone(), &queue).allowing_provisional(allows_provisional);
+            Answer::Ended(queue.end_and_claim(&id, hold, &ended, NextClaim { worker, lease }).await?.into())
+        }
     })
+}
+
+/// Does what a server does if its client has left. The worker may be repeating its request meanwhile.
+fn undo_next_claim(world: &mut World, node: usize, answer: &Answer) {
+    if let Answer::Ended(reported) = answer
+        && let Some(claim) = &reported.next
+        && world.hosts[node].process.is_some()
+    {
+        let (id, token) = (claim.task.id.clone(), claim.grant.token);
+        world.begin_flow(node, None, move |host| async move { _ = Tasks::on(host).undo_claim(&id, token).await });
+    }
 }
 
 fn answer_of(error: TaskError) -> Answer {

@@ -7,7 +7,7 @@ use folkmoot_contract::base::address::has_dot_segment;
 use folkmoot_contract::base::edit::Edit;
 use folkmoot_contract::base::json::to_json;
 use folkmoot_contract::{
-    ClientString, IdempotencyKey, LOCK_HEADER, Op, PROVISIONAL, ProblemKind, WAIT_MS_MAX, WARNING_HEADER,
+    ClientString, CreationRoute, IdempotencyKey, LOCK_HEADER, Op, PROVISIONAL, ProblemKind, WAIT_MS_MAX, WARNING_HEADER,
 };
 use futures_util::future::BoxFuture;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
@@ -22,7 +22,7 @@ use super::delivery::Acknowledged;
 use super::error::{Error, Problem};
 use super::failover::{Deadline, unless_frozen};
 use super::handles::DirectWrite;
-use super::lanes::Lanes;
+use super::lanes::{self, Lanes};
 use super::marks::{held_locks_with, is_behind_lock};
 use super::nodes::Request;
 use super::retry::{SessionClock, locked};
@@ -331,6 +331,12 @@ impl Client {
             let body = Some(request).filter(|request| !request.is_null()).map(Body::json);
             let wait = body.as_ref().map_or(Duration::ZERO, |body| body.wait);
             let options = RequestOptions::default();
+            if method == Method::POST && CreationRoute::of(path).is_some() {
+                let direct = DirectWrite::begin(&self.handles);
+                let outcome = lanes::create(self, Request { method, path: path.to_owned(), body, options }).await;
+                direct.end(outcome.as_ref().map(|answer| answer.clock.as_deref()));
+                return outcome;
+            }
             let answer = self.send(method, path, body, &options);
             if wait.is_zero() { answer.await } else { unless_frozen(self.clone(), Deadline::after(wait), answer).await }
         })

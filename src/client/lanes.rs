@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 
 use super::nodes::Request;
 use super::retry::locked;
-use super::shared::{self, Outcome, Terms};
-use super::{Client, Error};
+use super::shared::{self, Applied, Outcome, Terms};
+use super::{Answer, Client, Error};
 
 /// With three requests on their way, the node applies one, its disk syncs another, and the client prepares the third. So
 /// each sender takes only its part of the callers. With 64 callers, two or four senders made 6 to 10 % fewer writes.
@@ -56,8 +56,31 @@ struct Waiting {
     outcome: oneshot::Sender<Outcome>,
 }
 
+/// Says how a write has succeeded.
+enum Reply {
+    Shared(Applied),
+    Alone(Answer),
+}
+
 /// Sends the write of one document, together with others if there are any.
 pub(super) async fn write(client: &Client, request: Request) -> Result<Receipt, Error> {
+    let answer = match share_or_send(client, request).await? {
+        Reply::Shared(Applied::Written(receipt)) => return Ok(receipt),
+        Reply::Shared(applied) => applied.into_answer(),
+        Reply::Alone(answer) => answer,
+    };
+    Ok(Receipt { replayed: answer.replayed, ..client.parse(&answer)? })
+}
+
+/// Like [`write()`], for a new task or a message.
+pub(super) async fn create(client: &Client, request: Request) -> Result<Answer, Error> {
+    Ok(match share_or_send(client, request).await? {
+        Reply::Shared(applied) => applied.into_answer(),
+        Reply::Alone(answer) => answer,
+    })
+}
+
+async fn share_or_send(client: &Client, request: Request) -> Result<Reply, Error> {
     let request = Arc::new(request.marked());
     let lane = enter(client, &request);
     if let Some(lane) = &lane
@@ -68,11 +91,10 @@ pub(super) async fn write(client: &Client, request: Request) -> Result<Receipt, 
             return Err(Error::NoAnswer { api: client.api().to_owned(), cause, is_write: true });
         };
         if let Some(result) = outcome {
-            return result;
+            return result.map(Reply::Shared);
         }
     }
-    let answer = client.send_request(&request).await?;
-    Ok(Receipt { replayed: answer.replayed, ..client.parse(&answer)? })
+    client.send_request(&request).await.map(Reply::Alone)
 }
 
 /// Returns `None` if the write cannot share a request.

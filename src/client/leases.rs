@@ -6,8 +6,10 @@ use std::time::Duration;
 use folkmoot_contract::base::keeper::{NotRenewed, Renewer};
 use folkmoot_contract::base::lock::FencingToken;
 use folkmoot_contract::boot_clock::boot_time;
-use folkmoot_contract::{LockGrant, LockRequest, ProblemKind, QueueClaim, QueueClaimRequest};
-use folkmoot_handles::backend::{self, ClaimedTask, End, Grant, NextTask, Renewal, Reply};
+use folkmoot_contract::{
+    LockGrant, LockRequest, NextClaimRequest, ProblemKind, QueueClaim, QueueClaimRequest, TaskClaim,
+};
+use folkmoot_handles::backend::{self, ClaimedTask, End, Grant, NextTask, Renewal, Reply, WantedTask};
 use folkmoot_handles::background::Caller;
 use folkmoot_handles::{LockOptions, WorkOptions};
 use futures_util::future::BoxFuture;
@@ -79,14 +81,25 @@ impl Failover {
             (QueueClaim::Claimed(claim), api) => (*claim, api),
             (QueueClaim::Nothing { drained, .. }, _) => return Ok(drained.map_or(NextTask::Nothing, NextTask::Drained)),
         };
-        let held = Held::Task(HeldTask::new(self, &api, &claim));
-        let lease = RemoteLease { held, length: options.lease, writes_may_be_missing: claim.writes_may_be_missing };
-        Ok(match lease.into_grant(asked, None).await {
-            Ok(grant) => NextTask::Claimed(Box::new(ClaimedTask { task: claim.task, results: claim.results, grant })),
+        match self.keep_claim(claim, &api, asked, options.lease).await {
+            Ok(claimed) => Ok(NextTask::Claimed(Box::new(claimed))),
             // The grant has come too late, and the task has moved on.
-            Err(error) if matches!(error.status(), Some(404 | 409 | 423)) => NextTask::Nothing,
-            Err(error) => return Err(error),
-        })
+            Err(error) if matches!(error.status(), Some(404 | 409 | 423)) => Ok(NextTask::Nothing),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Takes over a claim that was `asked` of the node at `api`.
+    async fn keep_claim(
+        &self,
+        claim: TaskClaim,
+        api: &str,
+        asked: Duration,
+        length: Duration,
+    ) -> Result<ClaimedTask, Error> {
+        let held = Held::Task(HeldTask::new(self, api, &claim));
+        let lease = RemoteLease { held, length, writes_may_be_missing: claim.writes_may_be_missing };
+        Ok(ClaimedTask { task: claim.task, results: claim.results, grant: lease.into_grant(asked, None).await? })
     }
 }
 
@@ -131,13 +144,18 @@ async fn release(client: Client, name: &str, token: u64, end: &End) -> Result<()
     }
 }
 
-async fn report(task: &HeldTask, end: End) -> Result<(), Error> {
-    match end {
-        End::Done(result) => task.complete(result).await?,
-        End::Failed { error, retry } => task.fail(error, retry).await?,
-        end => task.give_back(matches!(end, End::Cancelled)).await?,
+/// Returns the `next` task, if there is one, with the address of its node.
+async fn report(
+    task: &HeldTask,
+    end: End,
+    next: Option<&NextClaimRequest>,
+) -> Result<Option<(Box<TaskClaim>, String)>, Error> {
+    let (reported, api) = match end {
+        End::Done(result) => task.complete_and_claim(result, next).await?,
+        End::Failed { error, retry } => task.fail_and_claim(error, retry, next).await?,
+        end => return task.give_back(matches!(end, End::Cancelled)).await.map(|_| None),
     };
-    Ok(())
+    Ok(reported.next.map(|claim| (claim, api)))
 }
 
 impl backend::Leased for RemoteLease {
@@ -165,9 +183,24 @@ impl backend::Leased for RemoteLease {
                 }
                 Held::Task(task) => {
                     task.nodes.warn_next_holder(warns);
-                    Ok(report(task, end).await?)
+                    Ok(report(task, end, None).await.map(drop)?)
                 }
             }
+        })
+    }
+
+    fn end_and_claim<'a>(&'a self, end: End, warns: bool, wanted: &'a WantedTask) -> Reply<'a, Option<ClaimedTask>> {
+        Box::pin(async move {
+            let Held::Task(task) = &self.held else { return self.end(end, warns).await.map(|()| None) };
+            let WantedTask { queue, others, options } = wanted.clone();
+            let WorkOptions { worker, host, lease } = options;
+            let lease_ms = lease.as_millis() as u64;
+            let next = NextClaimRequest { queue, other_queues: others, worker, lease_ms, host };
+            task.nodes.warn_next_holder(warns);
+            let asked = boot_time();
+            let Some((claim, api)) = report(task, end, Some(&next)).await? else { return Ok(None) };
+            // The report counts, even if the next task is lost already.
+            Ok(task.nodes.keep_claim(*claim, &api, asked, lease).await.ok())
         })
     }
 

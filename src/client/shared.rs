@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use folkmoot_contract::base::address::has_dot_segment;
 use folkmoot_contract::{
-    Durability, Receipt, SHARED_BYTES_MAX, SHARED_WRITE_BYTES_MAX, SHARED_WRITES_MAX, SharedHead, SharedResult,
-    SharedResults,
+    CreationRoute, Durability, Receipt, SHARED_BYTES_MAX, SHARED_WRITE_BYTES_MAX, SHARED_WRITES_MAX, Sent, SharedHead,
+    SharedResult, SharedResults, TaskPushed,
 };
 use reqwest::Method;
+use serde::Serialize;
 
 use super::nodes::Request;
 use super::{Answer, Body, Client, Error, RequestOptions};
@@ -18,7 +19,40 @@ use super::{Answer, Body, Client, Error, RequestOptions};
 pub(super) const PATH: &str = "/v1/writes";
 
 /// The result of one write. `None` if the node has not applied it, and wants it in a request of its own.
-pub(super) type Outcome = Option<Result<Receipt, Error>>;
+pub(super) type Outcome = Option<Result<Applied, Error>>;
+
+/// What a write that has succeeded would have got as the answer to a request of its own.
+#[derive(Debug, Clone, Serialize)]
+#[serde(untagged)]
+pub(super) enum Applied {
+    Written(Receipt),
+    Pushed(TaskPushed),
+    Sent(Sent),
+}
+
+impl Applied {
+    fn of(
+        SharedResult { dot, put_as_edit, id, dropped, .. }: SharedResult,
+        clock: String,
+        durability: Durability,
+    ) -> Self {
+        let receipt = Receipt { dot, clock, durability, version: None, put_as_edit, replayed: false };
+        match (id, dropped) {
+            (None, _) => Self::Written(receipt),
+            (Some(id), None) => Self::Pushed(TaskPushed { id, clock: receipt.clock }),
+            (Some(id), Some(dropped)) => Self::Sent(Sent { id, dropped, receipt }),
+        }
+    }
+
+    pub(super) fn into_answer(self) -> Answer {
+        let body = serde_json::to_vec(&self).unwrap_or_default();
+        let clock = match self {
+            Self::Written(receipt) | Self::Sent(Sent { receipt, .. }) => receipt.clock,
+            Self::Pushed(pushed) => pushed.clock,
+        };
+        Answer { clock: Some(clock), etag: None, replayed: false, warning: None, body }
+    }
+}
 
 /// What all writes of a shared request have in common.
 #[derive(Debug, Clone, PartialEq)]
@@ -54,7 +88,7 @@ impl Terms {
         let (names, query) = path.split_once('?').unwrap_or((path.as_str(), ""));
         let is_write = match *method {
             Method::PUT | Method::PATCH | Method::DELETE => names.starts_with("/v1/docs/"),
-            Method::POST => names == "/v1/batch",
+            Method::POST => names == "/v1/batch" || CreationRoute::of(names).is_some(),
             _ => false,
         };
         // HTTP would change any other path on its way.
@@ -102,8 +136,8 @@ fn lines_of(Request { method, path, body, options }: &Request) -> String {
 /// The outcomes of the first writes. The node has not tried the others.
 pub(super) fn results_of(client: &Client, answer: &Answer) -> Result<Vec<Outcome>, Error> {
     let SharedResults { results, clock, durability } = client.parse(answer)?;
-    let result_of = |SharedResult { dot, put_as_edit, problem }: SharedResult| match problem {
-        None => Ok(Receipt { dot, clock: clock.clone(), durability, version: None, put_as_edit, replayed: false }),
+    let result_of = |mut result: SharedResult| match result.problem.take() {
+        None => Ok(Applied::of(result, clock.clone(), durability)),
         Some(problem) => {
             Err(serde_json::from_value(problem).map_or_else(|error| client.malformed(error), Error::Refused))
         }

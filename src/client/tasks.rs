@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use folkmoot_contract::base::tasks::Task;
 use folkmoot_contract::{
-    Receipt, TaskClaim, TaskFailure, TaskGivenBack, TaskHold, TaskProgress, TaskRenewed, TaskResult,
+    NextClaimRequest, Receipt, TaskClaim, TaskFailure, TaskGivenBack, TaskHold, TaskProgress, TaskRenewed,
+    TaskReported, TaskResult,
 };
 use reqwest::Method;
 use serde::de::DeserializeOwned;
@@ -42,14 +43,19 @@ impl TaskClient<'_> {
         self.send(Method::POST, &format!("/v1/tasks/{}/progress", segment(id)?), json!(request)).await
     }
 
-    /// Ends a task with its result. If no node has a quorum, one saves the report, and the task is `provisional`.
+    /// Ends a task with its result. If no node has a quorum, one saves the report, and the task is `provisional`. To
+    /// get the next task with the answer, use [`HeldTask::complete_and_claim`].
     pub async fn complete(self, id: &str, request: &TaskResult) -> Result<Task, Error> {
-        self.send(Method::POST, &format!("/v1/tasks/{}/complete", segment(id)?), json!(request)).await
+        Ok(self.report(id, "complete", json!(TaskResult { next: None, ..request.clone() })).await?.task)
     }
 
     /// Reports that an attempt has failed. Like [`TaskClient::complete`], this needs no quorum.
     pub async fn fail(self, id: &str, request: &TaskFailure) -> Result<Task, Error> {
-        self.send(Method::POST, &format!("/v1/tasks/{}/fail", segment(id)?), json!(request)).await
+        Ok(self.report(id, "fail", json!(TaskFailure { next: None, ..request.clone() })).await?.task)
+    }
+
+    async fn report(self, id: &str, verb: &str, body: Value) -> Result<TaskReported, Error> {
+        self.send(Method::POST, &format!("/v1/tasks/{}/{verb}", segment(id)?), body).await
     }
 
     /// Ends a claim, so that another worker can take the task. Like [`TaskClient::complete`], this needs no quorum.
@@ -125,14 +131,48 @@ impl HeldTask {
 
     /// Reports the result. Like the other reports, it is safe to repeat.
     pub async fn complete(&self, result: Value) -> Result<Task, Error> {
-        let report = &TaskResult { token: Some(self.token()), attempt_id: self.attempt_id.clone(), result };
-        self.send(Duration::MAX, |client: Client| async move { client.tasks().complete(&self.id, report).await }).await
+        Ok(self.complete_and_claim(result, None).await?.0.task)
+    }
+
+    /// Like [`HeldTask::complete`], and claims the `next` task if one is ready. A repeat gets the same task. Also
+    /// returns the [address](Client::api) of the node that has answered.
+    pub async fn complete_and_claim(
+        &self,
+        result: Value,
+        next: Option<&NextClaimRequest>,
+    ) -> Result<(TaskReported, String), Error> {
+        let TaskHold { token, attempt_id } = self.hold();
+        self.report("complete", json!(TaskResult { token, attempt_id, result, next: self.if_supported(next) })).await
     }
 
     /// Reports that the attempt has failed.
     pub async fn fail(&self, error: String, retry: bool) -> Result<Task, Error> {
-        let report = &TaskFailure { token: Some(self.token()), attempt_id: self.attempt_id.clone(), error, retry };
-        self.send(Duration::MAX, |client: Client| async move { client.tasks().fail(&self.id, report).await }).await
+        Ok(self.fail_and_claim(error, retry, None).await?.0.task)
+    }
+
+    /// Like [`HeldTask::complete_and_claim`], for a failure.
+    pub async fn fail_and_claim(
+        &self,
+        error: String,
+        retry: bool,
+        next: Option<&NextClaimRequest>,
+    ) -> Result<(TaskReported, String), Error> {
+        let TaskHold { token, attempt_id } = self.hold();
+        self.report("fail", json!(TaskFailure { token, attempt_id, error, retry, next: self.if_supported(next) })).await
+    }
+
+    /// An attempt has an id only once all members know of claims that come with a report.
+    fn if_supported(&self, next: Option<&NextClaimRequest>) -> Option<NextClaimRequest> {
+        next.filter(|_| self.attempt_id.is_some()).cloned()
+    }
+
+    async fn report(&self, verb: &str, body: Value) -> Result<(TaskReported, String), Error> {
+        let body = &body;
+        let ask = |client: Client| async move {
+            let reported = client.tasks().report(&self.id, verb, body.clone()).await?;
+            Ok((reported, client.api().to_owned()))
+        };
+        self.send(Duration::MAX, ask).await
     }
 
     /// Gives the task back, or reports that the worker has stopped because it was `cancelled`.

@@ -353,10 +353,8 @@ impl Drop for Sender {
 }
 
 /// The result of a write in a shared request, as the answer to a request of its own.
-fn as_if_alone(result: Result<Receipt, Error>) -> WriteResult {
-    let receipt = result?;
-    let body = serde_json::to_vec(&receipt).unwrap_or_default();
-    Ok(Answer { clock: Some(receipt.clock), etag: None, replayed: false, warning: None, body })
+fn as_if_alone(result: Result<shared::Applied, Error>) -> WriteResult {
+    Ok(result?.into_answer())
 }
 
 async fn repeat(nodes: &Nodes, node: usize, request: &Request, number: &str, since: SystemTime) -> WriteResult {

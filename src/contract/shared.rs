@@ -16,11 +16,38 @@ pub const SHARED_BYTES_MAX: usize = 64 << 10;
 /// A write that reads and replaces this many bytes would delay the others, and needs a request of its own.
 pub const SHARED_WRITE_BYTES_MAX: usize = SHARED_BYTES_MAX / 4;
 
+/// A route that creates a task or a message, and whose requests can be shared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CreationRoute<'a> {
+    /// `POST /v1/queues/{queue}`, with the percent-encoded name of the queue.
+    Push(&'a str),
+    /// `POST /v1/tasks/{id}`, with the percent-encoded id.
+    Task(&'a str),
+    /// `POST /v1/messages`.
+    Message,
+}
+
+impl<'a> CreationRoute<'a> {
+    /// The route of a `POST` to this path, which must not have a query.
+    pub fn of(path: &'a str) -> Option<Self> {
+        if path == "/v1/messages" {
+            return Some(Self::Message);
+        }
+        let (resource, name) = path.strip_prefix("/v1/")?.split_once('/')?;
+        match resource {
+            _ if name.is_empty() || name.contains('/') => None,
+            "queues" => Some(Self::Push(name)),
+            "tasks" => Some(Self::Task(name)),
+            _ => None,
+        }
+    }
+}
+
 /// The method, the path and the headers of a write in a shared request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct SharedHead<'a> {
-    /// `PUT`, `PATCH` or `DELETE` for a document, and `POST` for a batch.
+    /// `PUT`, `PATCH` or `DELETE` for a document, and `POST` for a batch, a new task or a message.
     pub method: &'a str,
     /// The percent-encoded path, with its query.
     pub path: &'a str,
@@ -55,13 +82,19 @@ pub struct SharedResults {
 }
 
 /// The result of one write in a shared request. The write has succeeded unless there is a `problem`.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SharedResult {
     /// The write's last op, `<replica>:<seq>`. Null if nothing had to change, or if there is a problem.
     pub dot: Option<String>,
     /// Present, and true, if a plain put counted as an edit, as in the receipt of a single write.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub put_as_edit: bool,
+    /// The id of a message, or of a task that was pushed into a queue.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// Present for a message. The ids of older messages that the full mailbox has dropped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dropped: Option<Vec<String>>,
     /// The problem (RFC 9457) with which a request of its own would have been answered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<Value>,

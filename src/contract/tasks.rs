@@ -123,6 +123,10 @@ pub struct TaskResult {
     /// The output of the task: any JSON value.
     #[serde(default, deserialize_with = "super::UniqueKeys::value")]
     pub result: Value,
+    /// Also claims the worker's next task, if one is ready. Send it only if the claim had an `attempt_id`, because a
+    /// node of version 0.5 refuses it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<NextClaimRequest>,
 }
 
 /// Reports that an attempt failed.
@@ -141,6 +145,41 @@ pub struct TaskFailure {
     /// If false, the task fails permanently, even if it has attempts left.
     #[serde(default = "yes")]
     pub retry: bool,
+    /// Also claims the worker's next task, if one is ready. Send it only if the claim had an `attempt_id`, because a
+    /// node of version 0.5 refuses it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<NextClaimRequest>,
+}
+
+/// Asks for the next task together with a report. It does not wait for one.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NextClaimRequest {
+    /// The queue from which the worker gets the task.
+    pub queue: String,
+    /// Up to 63 further queues. The worker gets the best task of all of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_queues: Vec<String>,
+    /// The worker that gets the lease.
+    pub worker: String,
+    /// The length of the lease, in milliseconds.
+    #[schemars(range(min = 100, max = 86_400_000))]
+    pub lease_ms: u64,
+    /// The name of the worker's host. Unless the worker is registered, it shares the capacity, the labels and the drain
+    /// of that host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+}
+
+/// A task after the report of its worker.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct TaskReported {
+    /// The task that was reported.
+    #[serde(flatten)]
+    pub task: Task,
+    /// The worker's next task, if the request has asked for one, and one was ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<Box<TaskClaim>>,
 }
 
 fn yes() -> bool {

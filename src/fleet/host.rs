@@ -92,6 +92,20 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     /// Asks the voters about a lock, or about the decided fields of a document, and waits for the outcome.
     fn propose(&self, name: &str, request: QuorumRequest) -> impl Future<Output = QuorumResult> + Send;
 
+    /// Gets the voters' promises for these documents, together with the next request to the voters. The first decision
+    /// about each then takes one round trip in place of two.
+    fn prepare_ahead(&self, names: Vec<String>);
+
+    /// Like [`Host::edit_with`], but the edit may wait a moment for a commit that something else asks for.
+    fn edit_before_next_commit(
+        &self,
+        address: &Address,
+        edits: impl FnOnce(&Replica) -> Vec<Edit>,
+    ) -> Result<(), WriteError>;
+
+    /// Sends and stores what waits for the next commit: such edits, and the decisions about tasks.
+    fn commit_now(&self);
+
     /// Edits a document that exists. `edits` computes the edits from the current state. Nobody changes the document
     /// until the edits are written.
     fn edit_with(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError>;

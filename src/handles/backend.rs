@@ -215,6 +215,17 @@ pub enum NextTask {
     Drained(String),
 }
 
+/// The task that a worker asks for with its report.
+#[derive(Debug, Clone)]
+pub struct WantedTask {
+    /// The first queue of the worker.
+    pub queue: String,
+    /// Its further queues.
+    pub others: Vec<String>,
+    /// Its name and its lease.
+    pub options: WorkOptions,
+}
+
 /// The requests about one grant.
 pub trait Leased: Debug + Send + Sync {
     /// Asks once for a renewal.
@@ -227,6 +238,9 @@ pub trait Leased: Debug + Send + Sync {
 
     /// Asks once for the end of the lease. With `warns`, the next holder is told that writes may be missing.
     fn end(&self, end: End, warns: bool) -> Reply<'_, ()>;
+
+    /// Like [`Leased::end`]. The report of a success or a failure also claims the next task, if one is ready.
+    fn end_and_claim<'a>(&'a self, end: End, warns: bool, wanted: &'a WantedTask) -> Reply<'a, Option<ClaimedTask>>;
 
     /// Reports that the work on the task has begun.
     fn start(&self) -> Reply<'_, ()>;

@@ -11,12 +11,13 @@ use std::time::Duration;
 use folkmoot_contract::base::keeper::{LeaseKeeper, Lost, NotRenewed, Renewer};
 use folkmoot_contract::base::lock::{self, LockError};
 use folkmoot_contract::boot_clock::{boot_time, sleep_until};
+use futures_util::TryFutureExt;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
-use crate::backend::{Backend, End, Grant, Leased};
+use crate::backend::{Backend, End, Grant, Leased, WantedTask};
 use crate::background::{InFlight, Operation, is_temporary, pause, runtime_stopped};
-use crate::{Error, ErrorKind, FencingToken};
+use crate::{Claim, Error, ErrorKind, FencingToken};
 
 /// A holder waits this long for its pending writes before it gives up a lease without them.
 const FLUSH_TIME: Duration = Duration::from_secs(5);
@@ -64,7 +65,8 @@ struct State {
 
 struct EndOrder {
     end: End,
-    reply: oneshot::Sender<Result<(), Error>>,
+    wanted: Option<Arc<WantedTask>>,
+    reply: oneshot::Sender<Result<Option<Claim>, Error>>,
     cleanup: Operation,
 }
 
@@ -148,9 +150,18 @@ impl Lease {
 
     /// Orders the end at once. The future only waits for the result. Any later call does nothing.
     pub(crate) fn end(&self, end: End) -> impl Future<Output = Result<(), Error>> + Send + use<> {
+        self.end_and_claim(end, None).map_ok(drop)
+    }
+
+    /// Like [`Lease::end`], and asks for the worker's next task. If nobody takes the result, that task is given back.
+    pub(crate) fn end_and_claim(
+        &self,
+        end: End,
+        wanted: Option<Arc<WantedTask>>,
+    ) -> impl Future<Output = Result<Option<Claim>, Error>> + Send + use<> {
         let (reply, replied) = oneshot::channel();
         if let Some(orders) = self.orders.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            let _ = orders.sender.send(EndOrder { end, reply, cleanup: self.cleanups.begin() });
+            let _ = orders.sender.send(EndOrder { end, wanted, reply, cleanup: self.cleanups.begin() });
         }
         async move { replied.await.unwrap_or_else(|_| Err(runtime_stopped())) }
     }
@@ -183,7 +194,7 @@ impl Holder {
             flushed = flushed => flushed,
             _ = keeping => None,
         };
-        let Some((EndOrder { end, mut reply, cleanup }, warns)) = flushed else { return };
+        let Some((EndOrder { end, wanted, mut reply, cleanup }, warns)) = flushed else { return };
         let given_up = async {
             match self.kind {
                 Kind::Lock => sleep(RELEASE_TIME).await,
@@ -194,7 +205,7 @@ impl Holder {
                 }
             }
         };
-        let ended = self.end(end, warns, given_up).await;
+        let ended = self.end(end, warns, wanted.as_deref(), given_up).await;
         if let Err(Err(error)) = reply.send(ended)
             && error.kind() != ErrorKind::NotHolder
         {
@@ -254,7 +265,13 @@ impl Holder {
     }
 
     /// Repeats the request after temporary errors, until `given_up` completes.
-    async fn end(&self, mut end: End, warns: bool, given_up: impl Future<Output = ()>) -> Result<(), Error> {
+    async fn end(
+        &self,
+        mut end: End,
+        warns: bool,
+        wanted: Option<&WantedTask>,
+        given_up: impl Future<Output = ()>,
+    ) -> Result<Option<Claim>, Error> {
         let mut given_up = pin!(given_up);
         let was_held = self.state.borrow().lost.is_none() && boot_time() < self.state.borrow().expires;
         let mut unsaved = None;
@@ -264,8 +281,9 @@ impl Holder {
             end = End::Failed { error, retry: true };
         }
         loop {
-            let error = match self.leased.end(end.clone(), warns).await {
-                Ok(()) => return unsaved.map_or(Ok(()), Err),
+            // If the caller gets an error, it takes no next task.
+            let error = match self.end_once(end.clone(), warns, wanted.filter(|_| unsaved.is_none())).await {
+                Ok(next) => return unsaved.map_or(Ok(next), Err),
                 Err(error) => error,
             };
             match (error.kind(), &end) {
@@ -276,7 +294,7 @@ impl Holder {
                     end = End::Failed { error: cause, retry: false };
                 }
                 // An earlier attempt may have succeeded, and the lock has a new holder already.
-                (ErrorKind::NotHolder, _) if self.kind == Kind::Lock && was_held => return Ok(()),
+                (ErrorKind::NotHolder, _) if self.kind == Kind::Lock && was_held => return Ok(None),
                 _ if !is_temporary(&error) => return Err(error),
                 _ => tokio::select! {
                     biased;
@@ -285,6 +303,12 @@ impl Holder {
                 },
             }
         }
+    }
+
+    async fn end_once(&self, end: End, warns: bool, wanted: Option<&WantedTask>) -> Result<Option<Claim>, Error> {
+        let Some(wanted) = wanted else { return self.leased.end(end, warns).await.map(|()| None) };
+        let next = self.leased.end_and_claim(end, warns, wanted).await?;
+        Ok(next.map(|next| Claim::keep(self.backend.clone(), next, wanted.options.lease)))
     }
 }
 

@@ -13,7 +13,7 @@ use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{QueueCancel, QueueCancelled, host_name};
 use serde_json::Value as Json;
 
-use crate::backend::{Backend, ClaimedTask, End, NextTask};
+use crate::backend::{Backend, ClaimedTask, End, NextTask, WantedTask};
 use crate::background::{detached, is_temporary, pause};
 use crate::lease::{Kind, Lease};
 use crate::{AttemptFailed, Error, FencingToken};
@@ -141,6 +141,10 @@ impl Queue {
                 let _ = tokio::time::timeout(left(), pause()).await;
             }
         }
+    }
+
+    pub(crate) fn wanted_by(&self, options: &WorkOptions) -> WantedTask {
+        WantedTask { queue: self.name.clone(), others: self.others.clone(), options: options.clone() }
     }
 
     async fn request_task(&self, options: &WorkOptions, wait: Duration) -> Result<Offer, Error> {

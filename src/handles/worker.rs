@@ -10,7 +10,7 @@ use futures_util::{FutureExt, StreamExt};
 use serde_json::Value as Json;
 use tokio::time::{sleep, timeout};
 
-use crate::backend::End;
+use crate::backend::{End, WantedTask};
 use crate::lease::REPORT_TIME;
 use crate::queue::{PANICKED, failed};
 use crate::{Claim, Error, Queue, WorkOptions};
@@ -59,21 +59,32 @@ impl Queue {
     ) -> Result<(), Error> {
         let stop = stop.shared();
         let mut running = FuturesUnordered::new();
+        let wanted = Arc::new(self.wanted_by(options));
+        // The task that came with the answer to the last report.
+        let mut next: Option<Claim> = None;
         let ended = loop {
+            let claim = async {
+                match next.take() {
+                    Some(claim) => Ok(Some(claim.delivered())),
+                    None => self.claim(options, Duration::MAX).await,
+                }
+            };
             let claimed = tokio::select! {
                 biased;
                 () = stop.clone() => break Ok(()),
-                claimed = beside(&mut running, self.claim(options, Duration::MAX)) => claimed,
+                claimed = beside(&mut running, claim) => claimed,
             };
             match claimed {
                 Ok(Some(claim)) if claim.task().requires.needs.is_empty() => {
-                    beside(&mut running, work_on(claim, stop.clone(), &handler)).await;
+                    next = beside(&mut running, work_on(claim, Some(wanted.clone()), stop.clone(), &handler)).await;
                 }
-                Ok(Some(claim)) => running.push(work_on(claim, stop.clone(), &handler)),
+                // This loop asks for the next task meanwhile.
+                Ok(Some(claim)) => running.push(work_on(claim, None, stop.clone(), &handler)),
                 Ok(None) => {}
                 Err(error) => break Err(error),
             }
         };
+        drop(next);
         while running.next().await.is_some() {}
         ended?;
         // The program may end now, so the last report must arrive first.
@@ -83,7 +94,7 @@ impl Queue {
 }
 
 /// Waits for `next`, while the tasks in `running` go on.
-async fn beside<T>(running: &mut FuturesUnordered<impl Future<Output = ()>>, next: impl Future<Output = T>) -> T {
+async fn beside<T>(running: &mut FuturesUnordered<impl Future>, next: impl Future<Output = T>) -> T {
     let go_on = async {
         while running.next().await.is_some() {}
         pending().await
@@ -95,8 +106,13 @@ async fn beside<T>(running: &mut FuturesUnordered<impl Future<Output = ()>>, nex
     }
 }
 
-/// Runs one attempt, and reports its end.
-async fn work_on<F>(claim: Claim, stop: impl Future<Output = ()> + Clone, handler: &impl Fn(Arc<Claim>) -> F)
+/// Runs one attempt, and reports its end. Returns the next task, if that is `wanted` and ready.
+async fn work_on<F>(
+    claim: Claim,
+    wanted: Option<Arc<WantedTask>>,
+    stop: impl Future<Output = ()> + Clone,
+    handler: &impl Fn(Arc<Claim>) -> F,
+) -> Option<Claim>
 where
     F: Future<Output = Result<Json, AttemptFailed>>,
 {
@@ -108,19 +124,24 @@ where
     };
     if current.0.lease.is_node_stopping() && matches!(end, End::Release | End::Failed { retry: true, .. }) {
         // The drop of the claim gives the task back, and the next request fails with the cause.
-        return;
+        return None;
     }
     if matches!(end, End::Failed { retry: true, .. }) && timeout(STOP_LAG, stop.clone()).await.is_ok() {
         end = End::Release;
     }
+    // Only a cluster whose attempts have ids takes a claim with a report.
+    let goes_on = current.0.attempt_id().is_some()
+        && !current.0.lease.is_node_stopping()
+        && stop.clone().now_or_never().is_none();
     let reported = tokio::select! {
         biased;
-        reported = current.0.lease.end(end) => reported,
-        () = stop => return,
+        reported = current.0.lease.end_and_claim(end, wanted.filter(|_| goes_on)) => reported,
+        () = stop => return None,
     };
-    if let Err(error) = reported {
+    reported.unwrap_or_else(|error| {
         tracing::warn!(task = current.0.task().id, %error, "the report on a task was not accepted");
-    }
+        None
+    })
 }
 
 /// Gives the task back when the loop is dropped, even if the handler has passed its claim on.

@@ -44,7 +44,8 @@ pub async fn finish(cluster: &Driver, claim: TaskClaim) -> Result<Vec<Check>, Er
     let elm = cluster.node(ELM)?.client;
     let has_noticed = async || Ok((!elm.members().voters().await?.quorum).then_some(()));
     until("elm knows that it has no quorum", STEP_TIMEOUT, has_noticed).await?;
-    let report = TaskResult { token: Some(claim.token), attempt_id: claim.task.attempt_id, result: json!(RESULT) };
+    let report =
+        TaskResult { token: Some(claim.token), attempt_id: claim.task.attempt_id, result: json!(RESULT), next: None };
     let task = elm.tasks().complete(TASK, &report).await?;
     let delivery = elm.delivery(Duration::ZERO).await?;
     let saved = format!("elm finishes the task {TASK} while it is cut off, and saves the result without a quorum");

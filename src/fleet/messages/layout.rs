@@ -153,6 +153,51 @@ pub(super) fn message_keys<'s>(
     names(state, prefix, after).filter_map(MessageKey::parse)
 }
 
+/// The names in one *lane*, which has the messages of one mailbox and priority. A mailbox in use is always full, because
+/// read messages stay until their room is needed. So this parses only the few names that a send asks for.
+pub(super) struct Lane<'s> {
+    /// Sorted by stream, and then by number.
+    messages: Vec<&'s str>,
+    notices: Vec<&'s str>,
+}
+
+impl<'s> Lane<'s> {
+    pub fn of(state: &'s State, prefix: &'s str) -> Self {
+        let mut lane = Self { messages: Vec::new(), notices: Vec::new() };
+        for name in names(state, prefix, prefix) {
+            if name.ends_with(DROPPED) { lane.notices.push(name) } else { lane.messages.push(name) }
+        }
+        lane
+    }
+
+    pub fn message_count(&self) -> usize {
+        self.messages.len()
+    }
+
+    pub fn notices(&self) -> impl Iterator<Item = MessageKey<'s>> {
+        self.notices.iter().copied().filter_map(MessageKey::parse)
+    }
+
+    /// Takes out the messages with this [`id_suffix`].
+    pub fn take_copies(&mut self, suffix: &str) -> Vec<MessageKey<'s>> {
+        self.messages.extract_if(.., |name| name.ends_with(suffix)).filter_map(MessageKey::parse).collect()
+    }
+
+    /// The first `count` messages of each stream, the oldest first.
+    pub fn first_of_each_stream(&self, count: usize) -> Vec<MessageKey<'s>> {
+        let mut firsts = Vec::new();
+        let mut rest = &self.messages[..];
+        while let Some(first) = rest.first() {
+            let stream = &first[..first.rfind('/').map_or(0, |at| at + 1)];
+            let (of_stream, others) = rest.split_at(rest.partition_point(|name| name.starts_with(stream)));
+            firsts.extend(of_stream.iter().copied().take(count).filter_map(MessageKey::parse));
+            rest = others;
+        }
+        firsts.sort_by_key(|entry| entry.number);
+        firsts
+    }
+}
+
 /// All values of a field. Concurrent writes leave several.
 pub(super) fn values<'d>(document: &'d Document, field: &'d str) -> impl Iterator<Item = Json> + 'd {
     let entries = document.cells_of(field).flat_map(|cell| cell.live_entries());

@@ -9,7 +9,7 @@ use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Value as Json, json};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::layout::{self, BODY, COLLECTION, COUNTER, DROPPED, ENVELOPE, Envelope, MessageKey, NUMBER, TTL_MS};
+use super::layout::{self, BODY, COLLECTION, COUNTER, DROPPED, ENVELOPE, Envelope, Lane, MessageKey, NUMBER, TTL_MS};
 use super::message::{MESSAGES_MAX, MessageError, OutgoingMessage, Recipient, TTL_MS_DEFAULT, TTL_MS_MAX};
 use super::position::NUMBER_MAX;
 use super::reading::stored_position;
@@ -27,6 +27,8 @@ pub struct SendPlan {
     pub writes: Vec<(Address, Write)>,
     /// The ids of the messages that this send drops, although a receiver may not have them yet.
     pub dropped: Vec<String>,
+    /// The number of unread messages that the plan has read, to find expired ones that make room.
+    pub examined: usize,
 }
 
 /// Plans a send. The mailbox keeps `kept_max` messages of the message's priority.
@@ -37,22 +39,23 @@ pub fn plan_send(
     now: Now,
 ) -> Result<SendPlan, MessageError> {
     outgoing.check()?;
-    let lane = layout::lane_prefix(outgoing);
-    let mut kept: Vec<MessageKey<'_>> = layout::message_keys(replica.state(), &lane, &lane).collect();
+    let prefix = layout::lane_prefix(outgoing);
+    let mut lane = Lane::of(replica.state(), &prefix);
     let suffix = outgoing.id.as_ref().map_or_else(String::new, |id| layout::id_suffix(outgoing, id));
-    let is_copy = |entry: &MessageKey<'_>| outgoing.id.is_some() && entry.suffix == suffix;
-    let is_repeated = kept.iter().any(|entry| is_copy(entry) && !entry.is_expired(replica, now));
+    let copies = if outgoing.id.is_some() { lane.take_copies(&suffix) } else { Vec::new() };
+    let is_repeated = copies.iter().any(|copy| !copy.is_expired(replica, now));
     if let Some(id) = outgoing.id.clone().filter(|_| is_repeated) {
         return Ok(SendPlan { id, ..SendPlan::default() });
     }
     check_room(replica)?;
     let writer = format!("{:016x}", xxh3_64(&replica.id().to_bytes()));
     let counter = Address::new(COLLECTION, if planted(replica, Mutant::MessageOvertakes) { &writer } else { COUNTER })?;
-    let stream = format!("{lane}{writer}/");
+    let stream = format!("{prefix}{writer}/");
     // The counter can fall if an operator discards writes. The numbers of a stream must still rise, or its readers skip
     // messages.
-    let last = kept.iter().rfind(|entry| entry.stream == stream).map_or(0, |entry| entry.number);
-    let number = next_number(replica, &counter, now).max(last + 1);
+    let counted = next_number(replica, &counter, now);
+    let ahead = layout::message_keys(replica.state(), &stream, &layout::message_name(&stream, counted - 1, "~"));
+    let number = ahead.last().map_or(counted, |last| last.number + 1);
     let id = outgoing.id.clone().unwrap_or_else(|| format!("{number:x}-{}", &writer[..8]));
     let name = layout::message_name(&stream, number, &suffix);
     let envelope = Envelope { id: id.clone(), at_ms: now.wall_ms, outgoing: outgoing.clone() };
@@ -60,11 +63,11 @@ pub fn plan_send(
     let message = put([(ENVELOPE, json!(envelope)), (BODY, outgoing.body.clone()), (TTL_MS, ttl_ms.into())]);
     let mut writes = vec![(Address::parse(&name)?, message), (counter, put([(NUMBER, number.into())]))];
     // Receivers would take the new message for a repeat of an expired copy.
-    for expired in kept.extract_if(.., |entry| is_copy(entry)) {
+    for expired in copies {
         writes.push((Address::parse(expired.name)?, Write::Delete));
     }
-    let mut sending = SendPlan { id, writes, dropped: Vec::new() };
-    sending.make_room(replica, outgoing, kept, kept_max, now)?;
+    let mut sending = SendPlan { id, writes, ..SendPlan::default() };
+    sending.make_room(replica, outgoing, &lane, kept_max, now)?;
     Ok(sending)
 }
 
@@ -99,25 +102,24 @@ impl SendPlan {
         &mut self,
         replica: &Replica,
         outgoing: &OutgoingMessage,
-        kept: Vec<MessageKey<'_>>,
+        lane: &Lane<'_>,
         kept_max: usize,
         now: Now,
     ) -> Result<(), MessageError> {
-        let (notices, mut messages): (Vec<_>, Vec<_>) = kept.into_iter().partition(MessageKey::is_notice);
-        if messages.len() < kept_max {
+        let needed = (lane.message_count() + 1).saturating_sub(kept_max);
+        if needed == 0 {
             return Ok(());
         }
-        messages.sort_by_key(|entry| entry.number);
         // Nobody knows who reads a shared mailbox, so no acknowledgement can free it.
         let Recipient::One(receiver) = &outgoing.to else {
-            return self.drop_oldest(replica, outgoing, &messages, &notices, kept_max, now);
+            return self.drop_oldest(replica, outgoing, lane, needed, now);
         };
-        match self.clear_read(replica, outgoing, receiver, &messages, kept_max, now) {
+        match self.clear_read(replica, outgoing, receiver, lane, needed, now) {
             // A report has no sender who could try again, and its conflict stays in the list anyway.
             Err(MessageError::MailboxFull { .. })
                 if outgoing.is_report() || planted(replica, Mutant::UnreadDropped) =>
             {
-                self.drop_oldest(replica, outgoing, &messages, &notices, kept_max, now)
+                self.drop_oldest(replica, outgoing, lane, needed, now)
             }
             cleared => cleared,
         }
@@ -129,17 +131,20 @@ impl SendPlan {
         replica: &Replica,
         outgoing: &OutgoingMessage,
         receiver: &str,
-        messages: &[MessageKey<'_>],
-        kept_max: usize,
+        lane: &Lane<'_>,
+        needed: usize,
         now: Now,
     ) -> Result<(), MessageError> {
         let acknowledged = stored_position(replica, outgoing.task.as_deref(), receiver);
-        let needed = (messages.len() + 1).saturating_sub(kept_max);
-        let (read, unread): (Vec<_>, Vec<_>) =
-            messages.iter().partition(|entry| acknowledged.number(entry.offset().stream) >= entry.number);
+        let is_read = |entry: &MessageKey<'_>| acknowledged.number(entry.offset().stream) >= entry.number;
+        let mut spare = Vec::from_iter(lane.first_of_each_stream(needed).into_iter().filter(is_read).take(needed));
         // Only the document says whether a message has expired, so the acknowledged ones come first.
-        let expired = unread.into_iter().filter(|entry| has_surely_expired(replica, entry, now));
-        let spare: Vec<MessageKey<'_>> = read.into_iter().chain(expired).take(needed).collect();
+        let missing = needed - spare.len();
+        if missing > 0 {
+            let unread = lane.first_of_each_stream(usize::MAX).into_iter().filter(|entry| !is_read(entry));
+            let examined = unread.inspect(|_| self.examined += 1);
+            spare.extend(examined.filter(|entry| has_surely_expired(replica, entry, now)).take(missing));
+        }
         if spare.len() < needed {
             return Err(MessageError::MailboxFull { receiver: receiver.to_owned(), priority: outgoing.priority });
         }
@@ -154,14 +159,13 @@ impl SendPlan {
         &mut self,
         replica: &Replica,
         outgoing: &OutgoingMessage,
-        messages: &[MessageKey<'_>],
-        notices: &[MessageKey<'_>],
-        kept_max: usize,
+        lane: &Lane<'_>,
+        needed: usize,
         now: Now,
     ) -> Result<(), MessageError> {
-        let excess = (messages.len() + 1).saturating_sub(kept_max).min(DROPS_MAX);
+        let excess = needed.min(DROPS_MAX);
         let mut last_dropped: BTreeMap<&str, u64> = BTreeMap::new();
-        for entry in messages.iter().take(excess) {
+        for entry in lane.first_of_each_stream(excess).iter().take(excess) {
             self.writes.push((Address::parse(entry.name)?, Write::Delete));
             let Some(document) = replica.state().document(entry.name) else { continue };
             if !has_surely_expired(replica, entry, now) {
@@ -174,7 +178,7 @@ impl SendPlan {
         }
         for (stream, number) in last_dropped.iter() {
             // The new notice also stands for the earlier ones of its stream.
-            for old in notices.iter().filter(|old| old.stream == *stream && old.number < *number) {
+            for old in lane.notices().filter(|old| old.stream == *stream && old.number < *number) {
                 self.writes.push((Address::parse(old.name)?, Write::Delete));
             }
             let outgoing =

@@ -10,13 +10,34 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::metrics::Run;
 use super::workflow::address;
-use super::{ATTEMPTS, Attempt, Ended, Outcome, Task, TaskError, Tasks};
+use super::{ATTEMPTS, Attempt, Ended, Hold, Outcome, Task, TaskError, Tasks};
 use crate::host::Host;
 
 /// A task remembers this many attempts, and all unsettled ones.
 pub const REMEMBERED_MAX: usize = 16;
 /// A settled attempt keeps this much of its error, so that all entries together stay near 20 KiB.
 const ERROR_BYTES_KEPT: usize = 1_024;
+
+/// Names a claim that came with a report. The id of its attempt begins with the key, so any node that knows the claim
+/// recognizes a repeat of the report. The rest of the id is random, because a repeat can get the same task anew.
+#[derive(Debug)]
+pub(super) struct ClaimKey(String);
+
+impl ClaimKey {
+    pub fn of_report(id: &str, Hold { token, attempt_id }: &Hold) -> Self {
+        // The token of an attempt can change between two tries.
+        let attempt = attempt_id.clone().unwrap_or_else(|| token.to_string());
+        Self(format!("{:010x}", xxh3_64(format!("{id} {attempt}").as_bytes()) >> 24))
+    }
+
+    pub fn write_into(&self, attempt_id: &mut String) {
+        attempt_id.replace_range(..self.0.len(), &self.0);
+    }
+
+    pub fn is_in(&self, attempt_id: &str) -> bool {
+        attempt_id.starts_with(&self.0)
+    }
+}
 
 impl<H: Host> Tasks<H> {
     pub(super) fn new_attempt_id(&self) -> String {
@@ -80,11 +101,16 @@ impl<H: Host> Tasks<H> {
         let address = address(id)?;
         let now = self.host.now();
         let mut run = None;
-        self.host.edit_with(&address, |replica| {
+        let edits = |replica: &Replica| {
             let Some(view) = replica.view(address.as_str()) else { return Vec::new() };
             run = Run::ended_by(attempt, address.as_str(), &view.fields, replica, now);
             edits_for(attempt, &view.fields)
-        })?;
+        };
+        if self.shares_commit {
+            self.host.edit_before_next_commit(&address, edits)?;
+        } else {
+            self.host.edit_with(&address, edits)?;
+        }
         if let Some(run) = run {
             self.count_run(&run);
         }

@@ -261,7 +261,7 @@ impl<H: Host> Tasks<H> {
         let plan = |task: &Task| {
             task::end(task, token, ended, self.host.now().wall_ms).map(|end| self.with_writes(task, Some(ended), end))
         };
-        let error = match self.decide(id, plan).await {
+        let error = match self.decide_before_entry(id, plan).await {
             Ok((task, _)) => return Ok(task),
             Err(error @ (TaskError::State { .. } | TaskError::Decide(DecideError::NotHolder { .. }))) => error,
             Err(error) => return Err(error),
@@ -274,7 +274,7 @@ impl<H: Host> Tasks<H> {
     }
 
     /// Writes the entry for a report that the voters have decided.
-    async fn record_end(
+    pub(super) async fn record_end(
         &self,
         task: Task,
         worker: Option<String>,
@@ -286,7 +286,7 @@ impl<H: Host> Tasks<H> {
         let recorded = self.record_settled(&task.id, Attempt { token, ..self.reported(&attempt, ended) });
         // The decided fields keep a success, but the next attempt overwrites any other outcome.
         if recorded.is_ok() && task.state != TaskState::Done {
-            _ = self.host.wait_durable().await;
+            _ = self.wait_for_entries().await;
         }
         Ok(self.get(&task.id).unwrap_or(task))
     }
@@ -314,7 +314,7 @@ impl<H: Host> Tasks<H> {
         } else if !is_repeat(attempt, ended) {
             return Err(superseded());
         }
-        self.host.wait_durable().await?;
+        self.wait_for_entries().await?;
         // Voters that have just not answered would keep the worker waiting once more.
         let may_settle = self.check_quorum().is_ok() && !refusal.as_ref().is_some_and(lacks_voters);
         let trouble = if may_settle { self.settle(id).await.err() } else { None };

@@ -17,10 +17,12 @@
 
 mod admissions;
 pub mod attempts;
+mod claiming;
 pub mod fit;
 pub mod foreign_fields;
 mod holding;
 pub mod metrics;
+mod next_claim;
 pub mod offline;
 mod prerequisites;
 pub(crate) mod queue;
@@ -33,6 +35,7 @@ pub mod workflow;
 
 use std::collections::BTreeSet;
 
+pub use claiming::Claim;
 pub use folkmoot_base::attempts::{ATTEMPTS, Attempt, Outcome};
 pub use folkmoot_base::requirements::Requirements;
 pub use folkmoot_base::task_state::TaskState;
@@ -42,13 +45,14 @@ pub use folkmoot_base::tasks::{
 };
 use folkmoot_core::document::AddressError;
 pub use holding::{Hold, Renewed};
+pub use next_claim::{NextClaim, Reported};
 pub use prerequisites::PREREQUISITES_MAX;
 pub use queue::Queue;
 pub use queue_index::TaskFilter;
 pub use retention::{Retention, RetentionChange};
 use serde_json::{Map, Value as Json, json};
 pub use task::{ATTEMPT_ID, Ended, ROUND, Task, decision_of_backup, restored};
-pub use workflow::{Claim, Tasks};
+pub use workflow::Tasks;
 
 pub use super::name::NAME_MAX;
 use super::name::{NameError, check_name};

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use folkmoot_core::engine::paxos::decision::check_lease;
 
+use super::attempts::ClaimKey;
 use super::offline::{self, TURN};
 use super::queue_index::{Pick, Wish};
 use super::{Claim, PAUSED, Task, TaskError, Tasks, check_queue, check_worker, retention};
@@ -26,6 +27,31 @@ const LOST_MAX: usize = 64;
 /// A waiting request checks again after this time, even without a change.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
+/// A request that leaves a task to another node checks this often whether that node has taken it.
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How a request looks for a task.
+pub(super) struct Search<'a> {
+    pub worker: &'a str,
+    pub lease: Duration,
+    /// True if this node has no quorum, and hands out offline tasks by itself.
+    pub is_offline: bool,
+    /// True if the request leaves a new task to the node whose turn it is.
+    pub can_wait: bool,
+    pub lost_max: usize,
+    pub key: Option<&'a ClaimKey>,
+    /// An attempt whose report is under way, so that its resources are free.
+    pub finished: Option<&'a str>,
+}
+
+/// The result of a [`Search`].
+pub(super) enum Found<T> {
+    Claim(Box<Claim<T>>),
+    /// Another node is about to take the tasks that are ready.
+    OthersTurn,
+    Nothing,
+}
+
 /// A handle to one named task queue of the cluster, from which workers claim the next task that is ready.
 #[derive(Clone, Debug)]
 pub struct Queue<H> {
@@ -35,7 +61,7 @@ pub struct Queue<H> {
     pub name: String,
     /// The queues from which a claim takes its task. The first one is `name`.
     names: Vec<String>,
-    allows_provisional: bool,
+    pub(super) allows_provisional: bool,
 }
 
 impl<H: Host> Queue<H> {
@@ -81,12 +107,7 @@ impl<H: Host> Queue<H> {
         stop: impl Future<Output = ()> + Send,
     ) -> Result<Option<Claim<H::Time>>, TaskError> {
         let mut stop = pin!(stop);
-        check_worker(worker)?;
-        if self.names.len() > QUEUES_MAX {
-            return Err(TaskError::TooMany { what: "queues", max: QUEUES_MAX });
-        }
-        self.names.iter().try_for_each(|name| check_queue(name))?;
-        check_lease(lease).map_err(LockError::from)?;
+        self.check_request(worker, lease)?;
         let tasks = self.tasks();
         if !self.may_work_offline() {
             tasks.check_quorum()?;
@@ -97,23 +118,32 @@ impl<H: Host> Queue<H> {
             let changes = self.host.change_count();
             let no_quorum = tasks.check_quorum().err().filter(|_| self.may_work_offline());
             let is_offline = no_quorum.is_some() && tasks.works_offline();
-            if (no_quorum.is_none() || is_offline)
-                && let Some(claim) = self.claim_now(worker, lease, is_offline).await?
-            {
-                return Ok(Some(claim));
-            }
+            let can_wait = self.host.monotonic_now() < deadline;
+            let search = Search { worker, lease, is_offline, can_wait, lost_max: LOST_MAX, key: None, finished: None };
+            let found =
+                if no_quorum.is_none() || is_offline { self.claim_now(&tasks, &search).await? } else { Found::Nothing };
+            let is_others_turn = match found {
+                Found::Claim(claim) => return Ok(Some(*claim)),
+                Found::OthersTurn => true,
+                Found::Nothing => false,
+            };
             let now = self.host.monotonic_now();
             // `None` would make a worker ask again at once, for ever.
             if self.host.is_stopping() {
                 self.host.check_intact().map_err(WriteError::from)?;
                 return Err(DecideError::ShuttingDown.into());
             }
-            if now >= deadline {
+            if now >= deadline && !is_others_turn {
                 return no_quorum.filter(|_| !is_offline).map_or(Ok(None), Err);
             }
             // The turn of this node for a task comes without a change.
-            let poll_interval =
-                if is_offline && !self.with_ready_tasks().is_empty() { TURN / 2 } else { POLL_INTERVAL };
+            let poll_interval = if is_others_turn {
+                TURN_POLL_INTERVAL
+            } else if is_offline && !self.with_ready_tasks().is_empty() {
+                TURN / 2
+            } else {
+                POLL_INTERVAL
+            };
             let look = (now + self.next_due_in().min(poll_interval)).min(deadline);
             if either(&mut stop, timeout_at(&self.host, look, self.host.wait_for_change(changes))).await.is_ok() {
                 return Ok(None);
@@ -127,7 +157,17 @@ impl<H: Host> Queue<H> {
         drained.or_else(|| self.tasks().with_index(|index| index.refers_elsewhere(&self.host, &self.names, worker)))
     }
 
-    fn tasks(&self) -> Tasks<H> {
+    pub(super) fn check_request(&self, worker: &str, lease: Duration) -> Result<(), TaskError> {
+        check_worker(worker)?;
+        if self.names.len() > QUEUES_MAX {
+            return Err(TaskError::TooMany { what: "queues", max: QUEUES_MAX });
+        }
+        self.names.iter().try_for_each(|name| check_queue(name))?;
+        check_lease(lease).map_err(LockError::from)?;
+        Ok(())
+    }
+
+    pub(super) fn tasks(&self) -> Tasks<H> {
         Tasks::on(self.host.clone())
     }
 
@@ -140,28 +180,31 @@ impl<H: Host> Queue<H> {
         self.allows_provisional && self.names.iter().any(is_offline)
     }
 
-    async fn claim_now(
-        &self,
-        worker: &str,
-        lease: Duration,
-        is_offline: bool,
-    ) -> Result<Option<Claim<H::Time>>, TaskError> {
+    pub(super) async fn claim_now(&self, tasks: &Tasks<H>, search: &Search<'_>) -> Result<Found<H::Time>, TaskError> {
+        let Search { worker, lease, is_offline, can_wait, lost_max, key, finished } = *search;
         if self.with_ready_tasks().is_empty() || admit(&self.host, worker).await.is_err() {
-            return Ok(None);
+            return Ok(Found::Nothing);
         }
         let mut lost = BTreeSet::new();
-        let tasks = self.tasks();
-        while lost.len() < LOST_MAX {
-            let wish = Wish { queues: &self.with_ready_tasks(), worker, is_offline, shunned: &lost };
-            let Some(pick) = tasks.with_index(|index| index.pick(&self.host, &wish)) else { return Ok(None) };
+        while lost.len() < lost_max {
+            let wish = Wish { queues: &self.with_ready_tasks(), worker, is_offline, shunned: &lost, finished };
+            let Some(pick) = tasks.with_index(|index| index.pick(&self.host, &wish)) else { break };
             let picked = PickedTask { host: &self.host, pick };
+            if can_wait && !is_offline && !picked.pick.is_own_turn {
+                return Ok(Found::OthersTurn);
+            }
+            let asked_ms = self.host.now().mono_ms();
             let claimed = match is_offline {
                 true => tasks.claim_offline(&picked.pick, worker, lease).await,
-                false => tasks.claim_admitted(&picked.pick, worker, lease).await,
+                false => tasks.claim_admitted(&picked.pick, worker, lease, key).await,
             };
             match claimed {
-                Ok(claim) => return Ok(Some(claim)),
-                Err(TaskError::Withheld(_)) => return Ok(None),
+                Ok(claim) => {
+                    let took_ms = self.host.now().mono_ms().saturating_sub(asked_ms);
+                    locked(self.host.queue_index()).note_claim_time(&claim.task.queue, took_ms);
+                    return Ok(Found::Claim(Box::new(claim)));
+                }
+                Err(TaskError::Withheld(_)) => break,
                 Err(TaskError::Claimed { .. } | TaskError::Contended(_)) => self.mark_contended(),
                 Err(TaskError::State { state, .. }) if state.is_held() => self.mark_contended(),
                 // The task was deleted or has ended.
@@ -177,7 +220,7 @@ impl<H: Host> Queue<H> {
             }
             lost.insert(picked.pick.id.clone());
         }
-        Ok(None)
+        Ok(Found::Nothing)
     }
 
     /// The queues that have a task that is due, and that are not paused.

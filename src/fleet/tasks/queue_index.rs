@@ -1,6 +1,7 @@
 //! An in-memory index of the tasks of each queue, which is updated from the changes of their documents. So claims,
 //! counts and lists read no more tasks than they return.
 
+mod contention;
 mod picking;
 mod reach;
 
@@ -9,13 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use folkmoot_core::document::Address;
+use folkmoot_core::document::{Address, Document};
 use folkmoot_core::engine::Now;
 use folkmoot_core::engine::arrivals::STAMP_ERROR_MS;
 use folkmoot_core::engine::hooks::Mutant;
 
+use self::contention::Contention;
 pub use self::picking::PATIENCE_MS;
-use self::picking::{PassedOver, ReadyTasks, Shape};
+use self::picking::{Lookahead, PassedOver, ReadyTasks, Shape};
 pub(super) use self::picking::{Pick, Wish};
 use super::admissions::Admissions;
 use super::metrics::QueueMetrics;
@@ -115,6 +117,11 @@ struct IndexedTask {
     since_ms: i64,
     /// The worker that holds the task.
     holder: Option<String>,
+    /// The id of the attempt that holds the task.
+    attempt_id: Option<Box<str>>,
+    /// True if the entry of the latest attempt has arrived, and has counted as a claim of its node.
+    is_counted: bool,
+    created_ms: u64,
     awaited: PrerequisiteCounts,
     /// True if a task that is not done has this one as a prerequisite.
     is_needed: bool,
@@ -127,8 +134,9 @@ struct IndexedTask {
 
 /// The sort key of a task in its queue: higher priorities come first, then older tasks. Both times are the time of the
 /// task's creation. The first is capped at the time when the task arrived here, because its creator's clock may be
-/// ahead. The second is uncapped, and breaks ties.
-type QueueSortKey = (Reverse<i64>, (u64, u64));
+/// ahead. The second is uncapped, and breaks ties. A node creates many tasks within one millisecond, so the seq of the
+/// op that created the task comes last.
+type QueueSortKey = (Reverse<i64>, (u64, u64, u64));
 
 /// The in-memory index of one task queue: the ids of its tasks, sorted by state, age, priority and due time. It finds
 /// the next task to hand out, and counts tasks, without reading their documents.
@@ -151,8 +159,8 @@ struct IndexedQueue {
     blocked: BTreeSet<Arc<str>>,
     /// The number of those that are stuck.
     stuck: u64,
-    /// Until this time, other nodes probably ask for the same tasks.
-    contended_until_ms: u64,
+    contention: Contention,
+    lookahead: Lookahead,
 }
 
 impl QueueIndex {
@@ -233,6 +241,27 @@ impl QueueIndex {
         self.tasks.get(id).filter(|task| task.state == TaskState::Pending).map(|task| task.since_ms)
     }
 
+    pub(super) fn created_ms(&self, id: &str) -> Option<u64> {
+        self.tasks.get(id).map(|task| task.created_ms)
+    }
+
+    /// The task that the worker holds under an attempt with such an id.
+    pub(super) fn find_held(&self, worker: &str, is_wanted: impl Fn(&str) -> bool) -> Option<String> {
+        let attempt_of = |id: &str| self.tasks.get(id)?.attempt_id.as_deref();
+        self.held_by.get(worker)?.iter().find(|id| attempt_of(id).is_some_and(&is_wanted)).cloned()
+    }
+
+    /// True if no task waits for this one, and the voters have given it to this attempt. Without the id of the attempt,
+    /// any holder will do, unless the task has resources to free.
+    pub(super) fn is_held_and_unawaited(&self, id: &str, attempt_id: Option<&str>) -> bool {
+        let Some(task) = self.tasks.get(id) else { return false };
+        let is_holder = match attempt_id {
+            Some(_) => task.attempt_id.as_deref() == attempt_id,
+            None => task.state.is_held() && task.requires.needs.is_empty(),
+        };
+        is_holder && !task.is_needed && !task.is_unsettled
+    }
+
     /// True if this node has the task.
     pub fn contains(&self, id: &str) -> bool {
         self.tasks.contains_key(id)
@@ -246,18 +275,27 @@ impl QueueIndex {
     pub fn refresh<H: Host>(&mut self, host: &H) {
         let prefix = format!("{COLLECTION}/");
         let mut count = self.followed.unwrap_or_default();
+        // A decision and its entry are two changes, but one read shows both.
+        let mut names = Vec::new();
+        let mut seen = BTreeSet::new();
         loop {
             let changed =
                 if self.followed.is_some() { host.next_changed(&mut count, &prefix) } else { Err(FellBehind) };
             match changed {
-                Ok(Some(name)) => self.index_document(host, &name),
+                Ok(Some(name)) if seen.insert(name.clone()) => names.push(name),
+                Ok(Some(_)) => {}
                 Ok(None) => break,
                 Err(FellBehind) => {
+                    names.clear();
+                    seen.clear();
                     count = host.change_count();
                     self.followed = Some(count);
                     self.read_all(host);
                 }
             }
+        }
+        for name in &names {
+            self.index_document(host, name);
         }
         self.followed = Some(count);
         self.admissions.expire(host.now().mono_ms());
@@ -291,14 +329,16 @@ impl QueueIndex {
             self.admissions.update(address.id(), task.as_ref(), now.mono_ms());
         }
         let Some(task) = task else { return self.update(address.id(), None, Edges::new()) };
-        let [age_ms, state_age_ms, queue_age_ms, attempts_age_ms] = host.read_replica(|replica| {
+        let (created_seq, [age_ms, state_age_ms, queue_age_ms, attempts_age_ms]) = host.read_replica(|replica| {
             let document = replica.state().document(name);
-            ["created_ms", "state", "queue", ATTEMPTS]
-                .map(|field| replica.arrival_times().age_ms(document?, field, now))
+            let ages_ms = ["created_ms", "state", "queue", ATTEMPTS]
+                .map(|field| replica.arrival_times().age_ms(document?, field, now));
+            (document.and_then(creation_seq).unwrap_or_default(), ages_ms)
         });
         let provisional_age_ms = attempts_age_ms.filter(|_| task.offline && task.provisional);
         let state_age_ms = provisional_age_ms.or(state_age_ms).or(queue_age_ms).unwrap_or_default();
-        let brief = IndexedTask::of(&task, age_ms.unwrap_or_default(), state_age_ms, now);
+        let brief = IndexedTask::of(&task, created_seq, age_ms.unwrap_or_default(), state_age_ms, now);
+        let is_new_claim = self.tasks.get(address.id()).is_some_and(|old| brief.is_claim_after(old));
         self.update(address.id(), Some(brief), DependencyGraph::edges_of(&task));
         if task.state.is_finished() && host.planted(Mutant::PrerequisiteDeleted) {
             self.refile(address.id(), |brief| brief.is_needed = false);
@@ -306,6 +346,9 @@ impl QueueIndex {
         // Otherwise the first claim would have to sort in all tasks.
         if let Some(pending) = self.queues.get_mut(&task.queue) {
             pending.move_due(now.mono_ms(), &self.tasks);
+            if let Some(name) = task.latest_attempt().filter(|_| is_new_claim).and_then(|it| it.host.as_deref()) {
+                pending.contention.note_claim(name, now.mono_ms().saturating_sub(attempts_age_ms.unwrap_or_default()));
+            }
             if let Some(name) = task.attempts.last().filter(|_| task.offline).and_then(|last| last.host.clone()) {
                 pending.note_serving_host(name, now.mono_ms() as i64 - attempts_age_ms.unwrap_or_default() as i64);
             }
@@ -560,8 +603,13 @@ impl QueueIndex {
     }
 }
 
+/// The seq of the op that wrote the time of a task's creation. It is the same at all nodes.
+fn creation_seq(task: &Document) -> Option<u64> {
+    task.cells_of("created_ms").flat_map(|cell| cell.live_entries()).map(|entry| entry.dot.seq()).min()
+}
+
 impl IndexedTask {
-    fn of(task: &Task, age_ms: u64, state_age_ms: u64, now: Now) -> Self {
+    fn of(task: &Task, created_seq: u64, age_ms: u64, state_age_ms: u64, now: Now) -> Self {
         // The clock of the task's creator may be ahead. Without this limit, the task would wait behind newer tasks.
         // It is rounded, so that tasks that arrived together get the same limit.
         let limit_ms = (now.wall_ms.saturating_sub(age_ms) + STAMP_ERROR_MS).next_multiple_of(STAMP_ERROR_MS);
@@ -574,11 +622,14 @@ impl IndexedTask {
             queue: task.queue.clone(),
             state: task.state,
             cancel: task.cancel,
-            sort_key: (Reverse(task.priority), (task.created_ms.min(limit_ms), task.created_ms)),
+            sort_key: (Reverse(task.priority), (task.created_ms.min(limit_ms), task.created_ms, created_seq)),
             requires: Arc::new(task.requires.clone()),
             due_ms: now.mono_ms() + task.not_before_ms.saturating_sub(now.wall_ms),
             since_ms: signed(now.mono_ms()).saturating_sub(lasted_ms),
             holder: task.worker.clone().filter(|_| task.state.is_held()),
+            attempt_id: task.attempt_id.as_deref().filter(|_| task.state.is_held()).map(Box::from),
+            is_counted: task.latest_attempt().is_some_and(|attempt| attempt.host.is_some()),
+            created_ms: task.created_ms,
             awaited: PrerequisiteCounts::default(),
             is_needed: false,
             is_expired: task.is_expired(),
@@ -586,6 +637,12 @@ impl IndexedTask {
             is_provisional: task.offline && task.provisional,
             is_unsettled: task.attempts.iter().any(|attempt| attempt.is_unsettled()),
         }
+    }
+
+    /// True if this shows a claim, with the node that has made it, that the `old` summary did not.
+    fn is_claim_after(&self, old: &Self) -> bool {
+        let was_ready = old.state == TaskState::Pending && self.state != TaskState::Pending;
+        self.is_counted && (was_ready || !old.is_counted)
     }
 
     /// Counts a prerequisite, which has had its state since `since_ms`.

@@ -136,6 +136,12 @@ pub fn start(task: &Task, token: u64) -> Result<Decision, TaskError> {
     Ok(Decision { token: Some(token), ..transition(task, TaskState::Running, []) })
 }
 
+/// Like [`start`], also for a task that is running already.
+pub(super) fn keep_running(task: &Task, token: u64) -> Result<Decision, TaskError> {
+    check(task, task.state.is_held(), "started", "claimed or running")?;
+    Ok(Decision { token: Some(token), ..transition(task, TaskState::Running, []) })
+}
+
 /// Records how the worker ended the task.
 pub fn end(task: &Task, token: u64, ended: &Ended, now_ms: u64) -> Result<Decision, TaskError> {
     check(task, task.state.is_held(), "ended", "claimed or running")?;

@@ -1,29 +1,25 @@
-//! Reads, claims, cancels and retries tasks. A quorum ensures that only one worker at a time holds a task.
+//! Reads, cancels and retries tasks, and puts each change of a task to the voters.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError, Edit};
-use folkmoot_core::engine::paxos::decision::check_lease;
-use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
+use folkmoot_core::engine::paxos::{Decision, Take};
 use folkmoot_core::engine::session::{Dropped, SessionToken};
 use serde_json::{Map, Value as Json};
 
-use super::queue::PickedTask;
-use super::queue_index::{Pick, QueueIndex};
+use super::queue_index::QueueIndex;
 use super::retention::creation_ms;
 use super::settlement::foresee;
 use super::task::{ENDED_CLOCK, PUSHED_CLOCK};
 use super::{
-    ATTEMPTS, Attempt, COLLECTION, EARLIER_RESULTS, Ended, Hold, OFFLINE, PAUSED, Task, TaskError, TaskSpec, TaskState,
-    fields_of, foreign_fields, is_task, offline, retention, task,
+    ATTEMPTS, COLLECTION, EARLIER_RESULTS, Ended, OFFLINE, Task, TaskError, TaskSpec, TaskState, fields_of,
+    foreign_fields, is_task, offline, task,
 };
 use crate::deciding::{DecideError, Decided, decide, read_decided};
 use crate::handover;
 use crate::host::{Host, locked, read_fields};
-use crate::leases::{Grant, LockError, lease_state, read_lock};
-use crate::workers::{admit, check_takes_work};
-use crate::write::{WriteError, check_fence};
+use crate::leases::lease_state;
+use crate::write::WriteError;
 
 /// The maximum number of tries for one decision. A decision is retried if the task changed in the meantime.
 const TRIES_MAX: usize = 4;
@@ -34,33 +30,14 @@ pub struct Tasks<H> {
     /// The real or simulated node that runs the operations.
     pub host: H,
     pub(super) allows_provisional: bool,
-}
-
-/// A task that a worker has claimed, with its lease and its fencing token. Send the token with each write to an
-/// external resource. The resource must refuse lower tokens.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Claim<T> {
-    /// The task after the claim.
-    pub task: Task,
-    /// The result of each prerequisite, by its id.
-    pub results: BTreeMap<String, Json>,
-    /// The length of the lease.
-    pub lease: Duration,
-    /// The fencing token, and the time for which it is valid.
-    pub grant: Grant<T>,
-}
-
-impl<T> Claim<T> {
-    /// Names this attempt in further requests.
-    pub fn hold(&self) -> Hold {
-        Hold { token: self.grant.token, attempt_id: self.task.attempt_id.clone() }
-    }
+    /// True if the writes of a claim or a report wait for the next commit. The caller may ask for that.
+    pub(super) shares_commit: bool,
 }
 
 impl<H: Host> Tasks<H> {
     /// Makes a handle whose operations run on `host`.
     pub fn on(host: H) -> Self {
-        Self { host, allows_provisional: false }
+        Self { host, allows_provisional: false, shares_commit: false }
     }
 
     /// Lets this node answer without a quorum: it then saves reports, and hands out and renews offline tasks.
@@ -118,8 +95,23 @@ impl<H: Host> Tasks<H> {
 
     /// The fields of a task that this node creates now. Waits a moment for prerequisites that have not arrived.
     pub async fn new_fields(&self, id: &str, spec: &TaskSpec) -> Result<Map<String, Json>, TaskError> {
-        let exists = self.get(id).is_ok();
-        let created_ms = if exists { self.host.now().wall_ms } else { creation_ms(&self.host, &address(id)?).await };
+        let address = address(id)?;
+        let exists = self.host.read_replica(|replica| replica.state().is_visible(address.as_str()));
+        let created_ms = if exists { self.host.now().wall_ms } else { creation_ms(&self.host, &address).await };
+        self.fields_created_at(created_ms, id, spec).await
+    }
+
+    /// Like [`Tasks::new_fields`], for a random id. No earlier task had it, so the voters are never asked.
+    pub async fn new_fields_for_random_id(&self, id: &str, spec: &TaskSpec) -> Result<Map<String, Json>, TaskError> {
+        self.fields_created_at(self.host.now().wall_ms, id, spec).await
+    }
+
+    async fn fields_created_at(
+        &self,
+        created_ms: u64,
+        id: &str,
+        spec: &TaskSpec,
+    ) -> Result<Map<String, Json>, TaskError> {
         let mut fields = fields_of(spec, created_ms)?;
         if spec.offline == Some(true) || spec.timeout_ms.is_some() || !spec.requirements().is_empty() {
             self.host.read_replica(offline::check_gate)?;
@@ -172,115 +164,6 @@ impl<H: Host> Tasks<H> {
         task
     }
 
-    /// Asks a quorum to give the task to this worker for the duration `lease`. Start the work only after this call
-    /// returns. Before the lease ends, either renew the lease or stop the work. A
-    /// [`LeaseKeeper`](crate::leases::LeaseKeeper) warns you before the lease ends.
-    pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TaskError> {
-        admit(&self.host, worker).await?;
-        let task = self.get(id)?;
-        if self.host.read_replica(|replica| retention::is_on(replica, &task.queue, PAUSED)) {
-            return Err(TaskError::Paused(task.queue));
-        }
-        let picked = (!task.requires.is_empty()).then(|| PickedTask::of_task(&self.host, &task, worker)).transpose();
-        // If the task has a worker or has ended, that is the better reason to give.
-        let picked = picked.map_err(|unfit| task::check_claim(&task, worker, u64::MAX).err().unwrap_or(unfit))?;
-        let unpicked = Pick { id: id.to_owned(), pool: None, is_own_turn: false };
-        let pick = picked.as_ref().map_or(&unpicked, |picked| &picked.pick);
-        if self.allows_provisional && self.works_offline() && task.offline {
-            check_lease(lease).map_err(LockError::from)?;
-            return self.claim_offline(pick, worker, lease).await;
-        }
-        self.refresh_prerequisites(id).await?;
-        let claimed = self.claim_admitted(pick, worker, lease).await;
-        if let Err(TaskError::State { state, .. }) = &claimed
-            && state.is_held()
-            && let Lock { token, held: Some(held), .. } = read_lock(&self.host, address(id)?.as_str()).await?
-        {
-            return Err(TaskError::Claimed { id: id.to_owned(), worker: held.holder, token });
-        }
-        claimed
-    }
-
-    /// Claims a task for a worker that was admitted. If the task is already claimed, this does not look up its holder.
-    pub(super) async fn claim_admitted(
-        &self,
-        Pick { id, pool, .. }: &Pick,
-        worker: &str,
-        lease: Duration,
-    ) -> Result<Claim<H::Time>, TaskError> {
-        check_fence(&self.host)?;
-        let request = self.host.new_request_id();
-        let take = Take { holder: worker.to_owned(), lease, request };
-        self.settle_before_claim(id).await?;
-        let ready_since_ms = self.ready_since_ms(id);
-        let attempt_id = self.host.read_replica(offline::check_gate).is_ok().then(|| self.new_attempt_id());
-        if attempt_id.is_some() {
-            foreign_fields::set_aside(&self.host, id)?;
-        }
-        let plan = |task: &Task| task::claim(task, take.clone(), attempt_id.as_deref(), self.host.now().wall_ms);
-        let (mut task, decided) = self.decide(id, plan).await?;
-        let mut grant = decided.grant.ok_or(TaskError::Decide(QuorumError::Unknown.into()))?;
-        if let Some(attempt_id) = &attempt_id {
-            let Task { attempt: number, round, .. } = Task::of(id, &decided.fields, Vec::new());
-            let attempt = self.next_attempt(&task, attempt_id.clone(), worker, lease);
-            let mut attempt = Attempt { number, round, token: grant.token, ..attempt };
-            attempt.details.pool.clone_from(pool);
-            if let Err(error) = self.record_claim(id, &attempt).await {
-                _ = self.end(id, grant.token, &Ended::GivenBack).await;
-                return Err(error);
-            }
-            task.attempts.retain(|other| other.id != attempt.id);
-            task.attempts.push(attempt);
-        }
-        // If this node was paused after the decision, the document can name a later attempt.
-        task.attempt_id = attempt_id;
-        grant.clock.merge(&task.pushed_clock);
-        grant.clock.merge(&task.ended_clock);
-        grant.clock.merge(&self.inputs(&task).writes);
-        let grant = handover::wait_for_earlier_writes(&self.host, grant, decided.handover, lease).await;
-        // A decision can take seconds, and the worker may have been drained meanwhile. And only now is this node sure
-        // to see the prerequisites that the task's creator saw, and not older tasks with their ids.
-        let inputs = self.inputs(&task);
-        let refusal = match self.host.read_replica(|replica| check_takes_work(replica, worker)) {
-            Err(withheld) => withheld.into(),
-            // This node has claimed a deleted task, and has only now received the next one with its id.
-            Ok(()) if self.decided(id).is_ok_and(|now| now.created_ms != task.created_ms) => {
-                TaskError::Contended(id.to_owned())
-            }
-            Ok(()) if !inputs.blockers.is_empty() => TaskError::Blocked(inputs.blockers),
-            Ok(()) => {
-                self.count_wait(&task.queue, ready_since_ms);
-                return Ok(Claim { task, results: inputs.results, lease, grant });
-            }
-        };
-        self.end(id, grant.token, &Ended::GivenBack).await?;
-        Err(refusal)
-    }
-
-    /// A node that takes no writes still hands out tasks, unless it must remember their resources through a crash.
-    async fn record_claim(&self, id: &str, attempt: &Attempt) -> Result<(), TaskError> {
-        let recorded = self.record_settled(id, attempt.clone());
-        if attempt.details.pool.is_some() {
-            recorded?;
-            self.host.wait_durable().await?;
-        }
-        Ok(())
-    }
-
-    /// Settles the reports that this node sees, and fails if an attempt goes on without the voters.
-    async fn settle_before_claim(&self, id: &str) -> Result<(), TaskError> {
-        if !self.with_index(|index| index.is_unsettled(id)) {
-            return Ok(());
-        }
-        self.settle(id).await?;
-        let task = self.get(id)?;
-        match task.worker.filter(|_| task.state.is_held()) {
-            _ if !task.provisional => Ok(()),
-            Some(worker) => Err(TaskError::Claimed { id: id.to_owned(), worker, token: 0 }),
-            None => Err(TaskError::Contended(id.to_owned())),
-        }
-    }
-
     /// Cancels a task. A pending task is cancelled at once, or as soon as a quorum is reachable. A claimed or running
     /// task is cancelled when its worker learns of the request, or when that worker is lost.
     pub async fn cancel(&self, id: &str) -> Result<Task, TaskError> {
@@ -330,6 +213,17 @@ impl<H: Host> Tasks<H> {
         id: &str,
         plan: impl Fn(&Task) -> Result<Decision, TaskError>,
     ) -> Result<(Task, Decided<H::Time>), TaskError> {
+        let decided = self.decide_before_entry(id, plan).await;
+        self.host.commit_now();
+        decided
+    }
+
+    /// Like [`Tasks::decide`], but the decision goes to the disk and the peers together with the entry that follows.
+    pub(super) async fn decide_before_entry(
+        &self,
+        id: &str,
+        plan: impl Fn(&Task) -> Result<Decision, TaskError>,
+    ) -> Result<(Task, Decided<H::Time>), TaskError> {
         let address = address(id)?;
         let mut is_fresh = false;
         for _ in 0..TRIES_MAX {
@@ -354,6 +248,14 @@ impl<H: Host> Tasks<H> {
             }
         }
         Err(TaskError::Contended(id.to_owned()))
+    }
+
+    /// Waits until the disk has the entries that this node has written.
+    pub(super) async fn wait_for_entries(&self) -> Result<(), WriteError> {
+        if self.shares_commit {
+            self.host.commit_now();
+        }
+        self.host.wait_durable().await
     }
 
     /// Takes the task from its worker if this node has seen that the lease expired. The task returns to the queue if it

@@ -13,11 +13,11 @@ use folkmoot_core::document::Address;
 use folkmoot_core::query::Filter;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::leases::{HostRenewer, LockError, NotRenewed, Renewer};
-use folkmoot_fleet::tasks::{self, Ended, Hold, QueueChange, TaskError, TaskSpec, TaskState, check_worker};
+use folkmoot_fleet::tasks::{self, Ended, Hold, NextClaim, QueueChange, TaskError, TaskSpec, TaskState, check_worker};
 use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_handles::backend::{
-    self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Renewal, Reply, SearchPage, Stored, Write,
-    lock_marks,
+    self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Renewal, Reply, SearchPage, Stored,
+    WantedTask, Write, lock_marks,
 };
 use folkmoot_handles::background::{Caller, InFlight, Operation, is_temporary, pause};
 use folkmoot_handles::{CollectionEvent, Handle, LockOptions, Query, WorkOptions, Written};
@@ -297,6 +297,17 @@ impl EmbeddedLease {
         self.task.as_ref().is_some_and(|(id, _)| Tasks::of(&self.node).get(id).is_ok_and(|task| task.cancel))
     }
 
+    /// With `warns`, its session tells the next holder that writes may be missing.
+    fn node_for_end(&self, warns: bool) -> DataNode {
+        if !warns {
+            return self.node.clone();
+        }
+        let mut writes = self.node.token();
+        writes.merge(&self.node.written_token());
+        writes.merge(&SessionToken::INCOMPLETE);
+        self.node.clone().with_session(writes)
+    }
+
     async fn release(&self, node: &DataNode, end: &End) -> Result<(), Error> {
         let lock = RawLock::of(node, &self.grant.name);
         let token = self.grant.token;
@@ -306,6 +317,15 @@ impl EmbeddedLease {
             _ => lock.release(token).await?,
         }
         Ok(())
+    }
+}
+
+fn ended(end: End) -> Ended {
+    match end {
+        End::Unused | End::Release | End::ReleaseAndDismissWarning => Ended::GivenBack,
+        End::Done(result) => Ended::Done { result },
+        End::Failed { error, retry } => Ended::Failed { error, retry },
+        End::Cancelled => Ended::Cancelled,
     }
 }
 
@@ -353,22 +373,24 @@ impl Leased for EmbeddedLease {
 
     fn end(&self, end: End, warns: bool) -> Reply<'_, ()> {
         Box::pin(async move {
-            let mut node = self.node.clone();
-            if warns {
-                let mut writes = node.token();
-                writes.merge(&node.written_token());
-                writes.merge(&SessionToken::INCOMPLETE);
-                node = node.with_session(writes);
-            }
+            let node = self.node_for_end(warns);
             let Some((id, hold)) = &self.task else { return self.release(&node, &end).await };
-            let ended = match end {
-                End::Unused | End::Release | End::ReleaseAndDismissWarning => Ended::GivenBack,
-                End::Done(result) => Ended::Done { result },
-                End::Failed { error, retry } => Ended::Failed { error, retry },
-                End::Cancelled => Ended::Cancelled,
-            };
-            Tasks::of(&node).0.end(id, hold.clone(), &ended).await?;
+            Tasks::of(&node).0.end(id, hold.clone(), &ended(end)).await?;
             Ok(())
+        })
+    }
+
+    fn end_and_claim<'a>(&'a self, end: End, warns: bool, wanted: &'a WantedTask) -> Reply<'a, Option<ClaimedTask>> {
+        Box::pin(async move {
+            if !matches!(end, End::Done(_) | End::Failed { .. }) {
+                return self.end(end, warns).await.map(|()| None);
+            }
+            let WantedTask { queue, others, options: WorkOptions { worker, host, lease } } = wanted;
+            note_contact(&self.node, worker, host.as_deref());
+            let queue = RawQueue::of(&self.node_for_end(warns), queue).and(others.clone()).allowing_provisional(true);
+            let (id, hold) = self.attempt();
+            let reported = queue.0.end_and_claim(&id, hold, &ended(end), NextClaim { worker, lease: *lease }).await?;
+            Ok(reported.next.map(|claim| claimed(&self.node, claim)))
         })
     }
 

@@ -13,8 +13,10 @@ use super::unfit_tasks::FitCheck;
 use crate::Error;
 use crate::data::requester::Requester;
 use crate::data::watch::{WatchError, WatchRegistration};
-use crate::runtime::watchers::WatchInterest;
+use crate::runtime::watchers::{WatchInterest, Watcher};
 
+/// A wait for up to this many tasks sleeps through the changes of others. Registering more would hold up writers.
+const WAKING_IDS_MAX: usize = 256;
 const QUORUM_CHECK_EVERY: Duration = Duration::from_secs(1);
 const NO_QUORUM: &str =
     "the node reaches no quorum, which a task needs to finish. `folkmoot members ls --voters` shows the voters";
@@ -37,7 +39,11 @@ impl Tasks {
     pub async fn finished_silently(&self, ids: &BTreeSet<String>) -> Result<Vec<String>, WatchError> {
         let node = &self.0.host;
         let prefix = format!("{}/", tasks::COLLECTION);
-        let watch = WatchRegistration::new(node, &prefix, WatchInterest::Documents)?;
+        let wake_prefixes = match ids.len() {
+            1..=WAKING_IDS_MAX => ids.iter().map(|id| format!("{prefix}{id}")).collect(),
+            _ => vec![prefix.clone()],
+        };
+        let watch = WatchRegistration::of(node, Watcher::woken_by(wake_prefixes, &prefix, WatchInterest::Documents))?;
         loop {
             let mut position = node.change_count();
             let has_quorum = node.read_replica(|replica| replica.membership().has_quorum());

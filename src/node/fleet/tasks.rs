@@ -21,6 +21,7 @@ use folkmoot_fleet::tasks::{
 use folkmoot_fleet::{Host, tasks};
 use folkmoot_handles::backend::guard_claim;
 use folkmoot_handles::{Claim, WorkOptions};
+use futures::FutureExt;
 use futures::future::join_all;
 use serde_json::Value as Json;
 
@@ -31,7 +32,7 @@ use crate::data::read::{paginate, resolve_copies};
 use crate::data::requester::Requester;
 use crate::data::snapshot::Snapshot;
 use crate::data::write::decision::DecideError;
-use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteError};
+use crate::data::write::{Created, DocumentWrite, Durability, Missing, ReadyWrite, Receipt, SharedWrite, WriteError};
 
 /// The number of tasks that one call retries or discards. It takes 8 rounds of decisions, so a few seconds on slow
 /// links.
@@ -76,11 +77,25 @@ impl RawQueue {
 
     /// Adds a new task to this queue, and returns its id.
     pub async fn push(&self, spec: &TaskSpec) -> Result<(String, Receipt), Error> {
-        let id = format!("{:032x}", rand::random::<u128>());
+        let id = random_id();
         self.0.host.record_created_id(&id);
-        let spec = TaskSpec { queue: self.0.name.clone(), ..spec.clone() };
-        let receipt = Tasks::of(&self.0.host).create(&id, &spec).await?;
+        let creation = self.pushed_task(&id, spec.clone()).await?;
+        let receipt = self.0.host.write_as_owner(vec![creation], Durability::Local).await?;
         Ok((id, receipt))
+    }
+
+    /// Like [`RawQueue::push`], as a write of a shared request. Returns `None` if the task is not valid, or would have
+    /// to wait for a prerequisite.
+    pub fn shared_push(&self, spec: TaskSpec) -> Option<SharedWrite> {
+        let id = random_id();
+        let creation = self.pushed_task(&id, spec).now_or_never()?.ok()?;
+        Some(ReadyWrite::of_owner(vec![creation], Durability::Local, Some(Created { id, dropped: None })).into())
+    }
+
+    async fn pushed_task(&self, id: &str, spec: TaskSpec) -> Result<DocumentWrite, TaskError> {
+        let spec = TaskSpec { queue: self.0.name.clone(), ..spec };
+        let fields = Tasks::of(&self.0.host).0.new_fields_for_random_id(id, &spec).await?;
+        Ok(DocumentWrite::creation(address(id)?, fields))
     }
 
     /// The counts of this queue, and how long its tasks have waited.
@@ -167,6 +182,10 @@ impl RawQueue {
     }
 }
 
+fn random_id() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
+
 impl Tasks {
     pub(crate) fn of(node: &DataNode) -> Self {
         // A program that embeds a node has no other one to ask.
@@ -180,6 +199,15 @@ impl Tasks {
         }
         let fields = self.0.new_fields(id, spec).await?;
         Ok(self.0.host.create_if_absent(address(id)?, fields).await?.ok_or_else(|| TaskError::Exists(id.to_owned()))?)
+    }
+
+    /// Like [`Tasks::create`], as a write of a shared request. Returns `None` if the task is not valid, or would have to
+    /// wait for a prerequisite or for the voters.
+    #[doc(hidden)]
+    pub fn shared_creation(&self, id: &str, spec: &TaskSpec) -> Option<SharedWrite> {
+        let address = address(id).ok().filter(|_| is_task(id))?;
+        let fields = self.0.new_fields(id, spec).now_or_never()?.ok()?;
+        Some(ReadyWrite::of_owner(vec![DocumentWrite::creation(address, fields)], Durability::Local, None).into())
     }
 
     /// Lists the tasks that `filter` selects, sorted by id. Starts after the id `after`, and also returns the value of

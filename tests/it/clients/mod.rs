@@ -10,6 +10,7 @@ pub mod proxy;
 pub mod python;
 pub mod repeats;
 pub mod shared;
+mod shared_creations;
 pub mod timed;
 pub mod two_agents;
 mod unnamed;

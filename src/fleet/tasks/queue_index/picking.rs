@@ -8,23 +8,25 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
 use folkmoot_base::requirements::Requirements;
-use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::contention::Share;
 use super::{IndexedQueue, IndexedTask, QueueIndex, QueueSortKey};
 use crate::host::Host;
 use crate::tasks::attempts::own_name;
 use crate::tasks::fit::Offer;
 use crate::tasks::offline::{Rivals, reached_hosts};
-use crate::tasks::{Task, TaskError};
+use crate::tasks::{COLLECTION, Task, TaskError};
 use crate::workers::{Resources, Withheld};
 
-/// The time for which a queue counts as contended after this node lost a task to another node.
-pub(super) const CONTENDED_MS: u64 = 500;
-/// In a contended queue, a node skips `rank * CLAIM_STRIDE` tasks. The stride is roughly the number of tasks that one
-/// node claims at the same time.
-const CLAIM_STRIDE: usize = 4;
+/// In a contended queue, a node looks for a task of its share among this many of the first ones.
+const CONTENDED_CHOICE: usize = 512;
+/// A node prepares this many of its next tasks, and two more for each claim that is under way.
+const AHEAD_MIN: usize = 16;
+const AHEAD_MAX: usize = 128;
+/// It prepares none if its last pick is older than this, because other nodes would probably take them.
+const AHEAD_MS: u64 = 1_000;
 /// A node without a quorum chooses among this many of the first offline tasks.
 const OFFLINE_CHOICE: usize = 64;
 /// When pools have had to pass over a task for this long, one of them keeps room for it. That one may be stuck with
@@ -36,7 +38,7 @@ const CHOICE_EVERY_MS: u64 = 1_000;
 const FORGOTTEN_MS: u64 = 2 * PATIENCE_MS;
 
 /// A task's place in its queue, and its id.
-type Place = (QueueSortKey, Arc<str>);
+pub(super) type Place = (QueueSortKey, Arc<str>);
 
 /// What a task requires, and whether it goes on without a quorum.
 pub(super) type Shape = (Arc<Requirements>, bool);
@@ -82,6 +84,22 @@ pub(super) struct PassedOver {
     keeps_room: bool,
 }
 
+/// Says when this node prepares its next tasks of a queue.
+#[derive(Debug, Default)]
+pub(super) struct Lookahead {
+    picked_ms: Option<u64>,
+    /// After this many picks, half of the prepared tasks are left.
+    picks_left: usize,
+}
+
+impl Lookahead {
+    fn is_due_at_pick(&mut self, now_ms: u64) -> bool {
+        let is_busy = self.picked_ms.replace(now_ms).is_some_and(|last_ms| now_ms < last_ms + AHEAD_MS);
+        self.picks_left = self.picks_left.saturating_sub(1);
+        is_busy && self.picks_left == 0
+    }
+}
+
 /// What a claim asks the index for.
 pub(in crate::tasks) struct Wish<'a> {
     pub queues: &'a [String],
@@ -90,6 +108,8 @@ pub(in crate::tasks) struct Wish<'a> {
     pub is_offline: bool,
     /// The tasks that this claim has tried in vain.
     pub shunned: &'a BTreeSet<String>,
+    /// An attempt whose resources count as free.
+    pub finished: Option<&'a str>,
 }
 
 /// A task that the index hides from other requests until [`QueueIndex::put_back`].
@@ -98,7 +118,7 @@ pub(in crate::tasks) struct Pick {
     pub id: String,
     /// The pool from which the task takes resources, if it needs any.
     pub pool: Option<String>,
-    /// False if another node without a quorum has more right to the task.
+    /// False if another node has more right to the task.
     pub is_own_turn: bool,
 }
 
@@ -111,24 +131,50 @@ impl QueueIndex {
     }
 
     /// Picks a task that is due and fits the worker. Normally that is the first one. Where nodes would collide, it is a
-    /// later one of the same priority.
+    /// later one of the same priority. Now and then, this also lets the node prepare the tasks that it will pick next.
     pub(in crate::tasks) fn pick<H: Host>(&mut self, host: &H, wish: &Wish<'_>) -> Option<Pick> {
         let now_ms = host.now().mono_ms();
         wish.queues.iter().for_each(|queue| _ = self.has_ready(queue, now_ms));
         let has_requirements = self.shapes(wish).any(|(wanted, _)| !wanted.is_empty());
         let offer =
             if has_requirements { host.read_replica(|it| Offer::of(it, wish.worker)) } else { Offer::default() };
-        let free = offer.room.less(&self.used_by_tasks(&offer.pool));
+        let free = offer.room.less(&self.admissions.used(&offer.pool, wish.finished));
         let kept = has_requirements.then(|| self.task_to_keep_room_for(host, wish, &offer, &free)).flatten();
+        let share = self.share(wish, || host.read_replica(own_name).unwrap_or_default(), now_ms);
 
         let fitting = self.fitting(wish, &offer, &free, kept.as_ref());
         let (id, is_own_turn) = match wish.is_offline {
             true => self.choose_offline(host, wish, fitting)?,
-            false => (self.choose_with_quorum(wish, fitting, || host.read_replica(rank), now_ms)?, true),
+            false => self.choose_with_quorum(wish, fitting, share.as_ref(), now_ms)?,
         };
         let id = id.to_owned();
         let wanted = self.tasks[id.as_str()].requires.clone();
-        Some(Pick { is_own_turn, ..self.hide(host, id, &offer, &wanted.needs) })
+        let pick = Pick { is_own_turn, ..self.hide(host, id, &offer, &wanted.needs) };
+
+        if is_own_turn && !wish.is_offline && self.note_pick(&pick.id, now_ms) {
+            let fitting = self.fitting(wish, &offer, &free, kept.as_ref()).take(CONTENDED_CHOICE);
+            let own = fitting.filter(|place| share.as_ref().is_none_or(|share| share.includes(place)));
+            let upcoming = own.take((AHEAD_MIN + 2 * self.busy.len()).min(AHEAD_MAX));
+            let names = Vec::from_iter(upcoming.map(|(_, id)| format!("{COLLECTION}/{id}")));
+            if let Some(queue) = self.queues.get_mut(&self.tasks[pick.id.as_str()].queue) {
+                queue.lookahead.picks_left = names.len() / 2;
+            }
+            host.prepare_ahead(names);
+        }
+        Some(pick)
+    }
+
+    /// The share of this node in the first of the queues that is contended.
+    pub(super) fn share(&mut self, wish: &Wish<'_>, own_name: impl Fn() -> String, now_ms: u64) -> Option<Share> {
+        wish.queues.iter().find_map(|queue| self.queues.get_mut(queue)?.contention.share(&own_name, now_ms))
+    }
+
+    /// Returns true if it is time to prepare further tasks.
+    pub(super) fn note_pick(&mut self, id: &str, now_ms: u64) -> bool {
+        let Some((id, task)) = self.tasks.get_key_value(id) else { return false };
+        let Some(queue) = self.queues.get_mut(&task.queue) else { return false };
+        queue.contention.note_pick(&(task.sort_key, id.clone()));
+        queue.lookahead.is_due_at_pick(now_ms)
     }
 
     /// Picks one particular task, or says why it does not fit the worker.
@@ -161,17 +207,24 @@ impl QueueIndex {
         self.admissions.put_back(id);
     }
 
-    /// Marks the queue as contended after another node won a task. The mark expires, because the other nodes may stop
-    /// claiming tasks.
-    pub fn mark_contended(&mut self, queue: &str, now_ms: u64) {
-        if let Some(pending) = self.queues.get_mut(queue).filter(|pending| pending.contended_until_ms <= now_ms) {
-            pending.contended_until_ms = now_ms + CONTENDED_MS;
+    /// Marks the queue as contended after another node won a task.
+    pub(in crate::tasks) fn mark_contended(&mut self, queue: &str, now_ms: u64) {
+        if let Some(queue) = self.queues.get_mut(queue) {
+            queue.contention.note_loss(now_ms);
+            // The next tasks of this node are other ones now.
+            queue.lookahead.picks_left = 0;
+        }
+    }
+
+    pub(in crate::tasks) fn note_claim_time(&mut self, queue: &str, took_ms: u64) {
+        if let Some(queue) = self.queues.get_mut(queue) {
+            queue.contention.note_claim_time(took_ms);
         }
     }
 
     /// Names another node if only that one can give the worker some ready tasks of these queues.
     pub fn refers_elsewhere<H: Host>(&self, host: &H, queues: &[String], worker: &str) -> Option<Withheld> {
-        let wish = Wish { queues, worker, is_offline: false, shunned: &BTreeSet::new() };
+        let wish = Wish { queues, worker, is_offline: false, shunned: &BTreeSet::new(), finished: None };
         let mut with_needs = self.shapes(&wish).map(|(wanted, _)| wanted).filter(|it| !it.needs.is_empty()).peekable();
         with_needs.peek()?;
         let offer = host.read_replica(|replica| Offer::of(replica, worker));
@@ -194,15 +247,15 @@ impl QueueIndex {
             .map(|((wanted, _), all)| (&**wanted, all))
     }
 
-    /// The ids of the tasks that fit into `free`, in order, and only those of the highest priority. The tasks after
-    /// `kept` must leave room for that one.
+    /// The tasks that fit into `free`, in order, and only those of the highest priority. The tasks after `kept`
+    /// must leave room for that one.
     pub(super) fn fitting<'a>(
         &'a self,
         wish: &Wish<'a>,
         offer: &Offer,
         free: &Resources,
         kept: Option<&'a Place>,
-    ) -> impl Iterator<Item = &'a Arc<str>> + use<'a> {
+    ) -> impl Iterator<Item = &'a Place> + use<'a> {
         let spare = kept.map_or_else(|| free.clone(), |(_, id)| free.less(&self.tasks[id].requires.needs));
         let shapes = self.shapes(wish).filter(|(wanted, _)| free.covers(&wanted.needs) && offer.has_room_for(wanted));
         let shunned = wish.shunned;
@@ -213,34 +266,56 @@ impl QueueIndex {
         });
         let mut merged = merged(lists.collect()).peekable();
         let urgency = merged.peek().map(|((urgency, _), _)| *urgency);
-        merged.take_while(move |((of, _), _)| Some(*of) == urgency).map(|(_, id)| id)
+        merged.take_while(move |((of, _), _)| Some(*of) == urgency)
     }
 
-    /// In a contended queue, the `rank` of this node decides which task it tries first.
+    /// Chooses the first task, or in a contended queue the first of this node's share. Also says whether it is this
+    /// node's turn for that task.
     pub(super) fn choose_with_quorum<'a>(
         &'a self,
         wish: &Wish<'a>,
-        fitting: impl Iterator<Item = &'a Arc<str>>,
-        rank: impl FnOnce() -> usize,
+        mut fitting: impl Iterator<Item = &'a Place>,
+        share: Option<&Share>,
         now_ms: u64,
-    ) -> Option<&'a str> {
-        let is_contended = self.queues_of(wish).any(|queue| queue.contended_until_ms > now_ms);
-        let skipped = if is_contended { rank() * CLAIM_STRIDE } else { 0 };
-        fitting.take(skipped + 1).last().map(|id| &**id)
+    ) -> Option<(&'a str, bool)> {
+        let Some(share) = share else { return fitting.next().map(|(_, id)| (&**id, true)) };
+        // The others leave a node its share only once it has won a task. Until then, it has to get out of their way.
+        let wanted = 4_usize.saturating_pow(wish.shunned.len().saturating_sub(1) as u32);
+        let mut own = Vec::new();
+        let mut others = Vec::new();
+        for place in fitting.take(CONTENDED_CHOICE) {
+            if share.includes(place) {
+                own.push(&*place.1)
+            } else {
+                others.push(&*place.1)
+            }
+            if own.len() == wanted {
+                break;
+            }
+        }
+        if let Some(id) = own.pop() {
+            return Some((id, true));
+        }
+        // The other nodes take their tasks from the front.
+        let has_waited = |id: &str| now_ms.saturating_sub_signed(self.tasks[id].since_ms) >= share.wait_ms(id);
+        match others.iter().copied().rfind(|id| has_waited(id)) {
+            Some(id) => Some((id, true)),
+            None => Some((others.pop()?, false)),
+        }
     }
 
     fn choose_offline<'a, H: Host>(
         &'a self,
         host: &H,
         wish: &Wish<'a>,
-        fitting: impl Iterator<Item = &'a Arc<str>>,
+        fitting: impl Iterator<Item = &'a Place>,
     ) -> Option<(&'a str, bool)> {
         let now_ms = host.now().mono_ms();
         let age_ms = |since_ms: i64| now_ms.saturating_sub_signed(since_ms);
         let idle_ms =
             |name: &str| self.queues_of(wish).filter_map(|it| it.serving_hosts.get(name)).max().copied().map(age_ms);
         let (here, reached) = host.read_replica(|replica| (own_name(replica), reached_hosts(replica)));
-        let first = fitting.take(OFFLINE_CHOICE).map(|id| (&**id, age_ms(self.tasks[id].since_ms)));
+        let first = fitting.take(OFFLINE_CHOICE).map(|(_, id)| (&**id, age_ms(self.tasks[id].since_ms)));
         Rivals::new(&here?, &reached, idle_ms).choose(first)
     }
 
@@ -297,11 +372,6 @@ impl QueueIndex {
             self.admissions.pools(Some(&task.queue)).filter(|other| place(other) < place(pool)).filter(could_take);
         before.nth(others as usize).is_none()
     }
-}
-
-/// The position of this node among the members that it sees.
-fn rank(replica: &Replica) -> usize {
-    replica.peers().established_ids().filter(|other| *other < replica.id().node).count()
 }
 
 /// Merges sorted lists. It reads no more of them than its caller takes.

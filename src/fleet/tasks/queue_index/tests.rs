@@ -1,4 +1,4 @@
-use super::picking::CONTENDED_MS;
+use super::contention::{PASSED_MS, RIVAL_MS};
 use super::*;
 use crate::tasks::fit::Offer;
 
@@ -8,7 +8,7 @@ fn a_task_from_a_fast_clock_comes_before_tasks_that_arrived_later() {
     let place = |created_ms, age_ms| {
         let mut task = Task::of("t", &Default::default(), Vec::new());
         task.created_ms = created_ms;
-        IndexedTask::of(&task, age_ms, age_ms, now).sort_key
+        IndexedTask::of(&task, 0, age_ms, age_ms, now).sort_key
     };
     assert!(place(3_700_000, 5_000) < place(99_000, 1_000));
     assert!(place(3_700_001, 500) < place(3_700_002, 501), "tasks that arrive together keep their order");
@@ -16,23 +16,31 @@ fn a_task_from_a_fast_clock_comes_before_tasks_that_arrived_later() {
 
 fn brief(state: TaskState, priority: i64, created_ms: u64, due_ms: u64) -> Option<IndexedTask> {
     let queue = "q".to_owned();
-    let sort_key = (Reverse(priority), (created_ms, created_ms));
-    let new = IndexedTask::of(&Task::of("t", &Default::default(), Vec::new()), 0, 0, Now::default());
+    let sort_key = (Reverse(priority), (created_ms, created_ms, 0));
+    let new = IndexedTask::of(&Task::of("t", &Default::default(), Vec::new()), 0, 0, 0, Now::default());
     Some(IndexedTask { queue, state, sort_key, due_ms, since_ms: due_ms as i64, ..new })
 }
 
-/// Picks for a worker without labels or capacity, at a node with this `rank` among the members.
-fn pick(index: &mut QueueIndex, queue: &str, rank: usize, shunned: &BTreeSet<String>, now_ms: u64) -> Option<String> {
-    index.has_ready(queue, now_ms);
-    let wish = Wish { queues: &[queue.to_owned()], worker: "ash", is_offline: false, shunned };
+/// Picks for a worker without labels or capacity, at the node with this name, if it is that node's turn.
+fn pick(index: &mut QueueIndex, node: &str, now_ms: u64) -> Option<String> {
+    index.has_ready("q", now_ms);
+    let shunned = &BTreeSet::new();
+    let wish = Wish { queues: &["q".to_owned()], worker: "ash", is_offline: false, shunned, finished: None };
+    let share = index.share(&wish, || node.to_owned(), now_ms);
     let fitting = index.fitting(&wish, &Offer::default(), &Resources::default(), None);
-    let id = index.choose_with_quorum(&wish, fitting, || rank, now_ms)?.to_owned();
+    let (id, is_own_turn) = index.choose_with_quorum(&wish, fitting, share.as_ref(), now_ms)?;
+    let id = is_own_turn.then(|| id.to_owned())?;
     index.busy.insert(id.clone());
+    index.note_pick(&id, now_ms);
     Some(id)
 }
 
 fn drain(queue_index: &mut QueueIndex, now_ms: u64) -> Vec<String> {
-    std::iter::from_fn(|| pick(queue_index, "q", 0, &BTreeSet::new(), now_ms)).collect()
+    drain_at(queue_index, "elm", now_ms)
+}
+
+fn drain_at(queue_index: &mut QueueIndex, node: &str, now_ms: u64) -> Vec<String> {
+    std::iter::from_fn(|| pick(queue_index, node, now_ms)).collect()
 }
 
 #[test]
@@ -52,26 +60,55 @@ fn only_due_tasks_are_picked_by_priority_and_then_by_age() {
     assert_eq!(queue_index.depths().next().unwrap().1, [(TaskState::Pending, 4), (TaskState::Done, 1)].into());
 }
 
+/// An index with 300 tasks that have just become ready, whose node has lost a claim to these rivals.
+fn contended(claims: &[(&str, usize)]) -> QueueIndex {
+    let mut index = QueueIndex::default();
+    (0..300).for_each(|n| index.set(&n.to_string(), brief(TaskState::Pending, 0, n, 0)));
+    index.mark_contended("q", 0);
+    for (node, count) in claims {
+        (0..*count).for_each(|_| note_claim(&mut index, node, 0));
+    }
+    index
+}
+
+fn note_claim(index: &mut QueueIndex, node: &str, now_ms: u64) {
+    index.queues.get_mut("q").unwrap().contention.note_claim(node, now_ms);
+}
+
 #[test]
-fn in_a_contended_queue_each_node_starts_at_its_own_offset() {
-    let mut queue_index = QueueIndex::default();
-    (0..9).for_each(|n| queue_index.set(&n.to_string(), brief(TaskState::Pending, 0, n, 0)));
-    let none = BTreeSet::new();
-    assert_eq!(pick(&mut queue_index, "q", 1, &none, 0).as_deref(), Some("0"), "the queue is not contended yet");
-    queue_index.mark_contended("q", 0);
-    let shunned = BTreeSet::from(["1".to_owned()]);
-    assert_eq!(pick(&mut queue_index, "q", 0, &shunned, 0).as_deref(), Some("2"));
-    assert_eq!(pick(&mut queue_index, "q", 1, &none, 0).as_deref(), Some("6"));
-    assert_eq!(pick(&mut queue_index, "q", 7, &none, 0).as_deref(), Some("8"));
-    queue_index.set("urgent", brief(TaskState::Pending, 5, 9, 0));
-    assert_eq!(pick(&mut queue_index, "q", 7, &none, 0).as_deref(), Some("urgent"), "higher priorities come first");
-    queue_index.mark_contended("q", CONTENDED_MS - 1);
-    assert_eq!(
-        pick(&mut queue_index, "q", 1, &none, CONTENDED_MS).as_deref(),
-        Some("1"),
-        "a second loss does not extend the contention"
-    );
-    assert_eq!(pick(&mut queue_index, "other", 0, &none, 0), None);
+fn the_nodes_divide_a_contended_queue_by_their_speed() {
+    let claims = [("ash", 600), ("elm", 300), ("oak", 100)];
+    let shares = claims.map(|(node, _)| drain_at(&mut contended(&claims), node, 0));
+    assert_eq!(BTreeSet::from_iter(shares.iter().flatten()).len(), 300, "each task has a node");
+    assert_eq!(shares.iter().map(Vec::len).sum::<usize>(), 300, "and only one");
+    for (share, expected) in shares.iter().zip([180, 90, 30]) {
+        assert!(share.len().abs_diff(expected) < 25, "{} tasks in place of about {expected}", share.len());
+        assert!(share.is_sorted_by_key(|id| id.parse::<u32>().unwrap()), "{share:?}");
+    }
+    assert!(!drain_at(&mut contended(&claims), "yew", 0).is_empty(), "a node without a claim has a share too");
+}
+
+#[test]
+fn a_node_takes_the_tasks_of_others_when_they_are_more_urgent_or_have_waited() {
+    let claims = [("ash", 100), ("elm", 100)];
+    let of_elm = drain_at(&mut contended(&claims), "elm", 0);
+    let mut index = contended(&claims);
+    index.set(&of_elm[9], brief(TaskState::Pending, 5, 9, 0));
+    assert_eq!(pick(&mut index, "ash", 0), None, "nothing goes before the urgent task, which its node may take");
+    assert_eq!(pick(&mut index, "ash", 100).as_ref(), Some(&of_elm[9]));
+
+    let mut index = contended(&claims);
+    (0..50).for_each(|_| _ = pick(&mut index, "ash", 0));
+    assert!(!of_elm.contains(&pick(&mut index, "ash", PASSED_MS).unwrap()));
+    note_claim(&mut index, "elm", PASSED_MS);
+    pick(&mut index, "ash", PASSED_MS);
+    assert_eq!(pick(&mut index, "ash", 2 * PASSED_MS).as_ref(), Some(&of_elm[0]), "its node is too slow");
+}
+
+#[test]
+fn the_order_is_exact_again_when_the_other_nodes_have_stopped() {
+    let all = Vec::from_iter((0..300).map(|n| n.to_string()));
+    assert_eq!(drain_at(&mut contended(&[("ash", 100), ("elm", 100)]), "ash", RIVAL_MS), all);
 }
 
 #[test]

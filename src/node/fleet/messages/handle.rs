@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use folkmoot_contract::Durability;
+use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::messages::{
@@ -16,11 +17,15 @@ use futures::stream::BoxStream;
 use crate::data::DataNode;
 use crate::data::idempotency::ReplayedAnswer;
 use crate::data::watch::WatchRegistration;
+use crate::data::write::{Created, ReadyWrite, SharedWrite};
 use crate::fleet::agents::Agents;
 use crate::runtime::callbacks;
 use crate::runtime::ring::WATCHES_MAX;
 use crate::runtime::watchers::WatchInterest;
 use crate::{DataSources, DocumentWrite, Error, Receipt, WatchError};
+
+/// The approximate size of a stored message without its body.
+const ENVELOPE_BYTES: usize = 256;
 
 /// A handle to the messages that workers and agents exchange through replicated mailboxes. It sends messages, reads and
 /// subscribes to inboxes, and acknowledges what was received.
@@ -75,9 +80,25 @@ impl Messages {
     ///
     /// If the sender is an agent of the message's task, the message is also its heartbeat.
     pub async fn send(&self, outgoing: &OutgoingMessage, durability: Durability) -> Result<Sent, Error> {
-        let heartbeat =
-            outgoing.task.as_deref().and_then(|task| Agents::of(&self.node, task).heartbeat(&outgoing.from));
-        Ok(self.send_with(outgoing, Vec::from_iter(heartbeat), None, durability).await?)
+        Ok(self.send_with(outgoing, Vec::from_iter(self.heartbeat_of(outgoing)), None, durability).await?)
+    }
+
+    /// Like [`Messages::send`], as a write of a shared request. Returns `None` if the recipient is not valid.
+    #[doc(hidden)]
+    pub fn shared_send(&self, outgoing: OutgoingMessage, durability: Durability) -> Option<SharedWrite> {
+        check_recipient(&outgoing.to).ok()?;
+        let heartbeat = self.heartbeat_of(&outgoing);
+        Some(SharedWrite::from_state(ENVELOPE_BYTES + text_bytes(&outgoing.body), move |replica, now| {
+            let sending = plan_send(replica, &outgoing, KEPT_MAX, now).ok()?;
+            let writes = heartbeat.iter().cloned().chain(sending.writes.into_iter().map(DocumentWrite::from_workflow));
+            let created = Created { id: sending.id, dropped: Some(sending.dropped) };
+            let write = ReadyWrite::of_owner(writes.collect(), durability, Some(created));
+            Some(write.after_reading(sending.examined * ENVELOPE_BYTES))
+        }))
+    }
+
+    fn heartbeat_of(&self, outgoing: &OutgoingMessage) -> Option<DocumentWrite> {
+        Agents::of(&self.node, outgoing.task.as_deref()?).heartbeat(&outgoing.from)
     }
 
     /// Sends a message in one transaction with `writes`. The result has `id`, or else the id of the message.
@@ -88,9 +109,7 @@ impl Messages {
         id: Option<&str>,
         durability: Durability,
     ) -> Result<Sent, MessageError> {
-        if let Recipient::Group(name) = &outgoing.to {
-            check_no_prefix(name)?;
-        }
+        check_recipient(&outgoing.to)?;
         let mut sent_id = String::new();
         let mut dropped = Vec::<String>::new();
         let plan = |replica: &Replica, now| {
@@ -190,6 +209,10 @@ impl From<ReplayedAnswer> for Sent {
         let mut ids = created_id.split('\n').map(str::to_owned);
         Self { id: ids.next().unwrap_or_default(), dropped: ids.collect(), receipt }
     }
+}
+
+fn check_recipient(to: &Recipient) -> Result<(), MessageError> {
+    if let Recipient::Group(name) = to { check_no_prefix(name) } else { Ok(()) }
 }
 
 fn check_names(inbox: &Inbox) -> Result<(), MessageError> {

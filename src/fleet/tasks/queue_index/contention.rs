@@ -1,0 +1,136 @@
+//! Divides the ready tasks of a queue among the nodes that claim them at the same time, so that they rarely ask the
+//! voters for the same task.
+//!
+//! A hash gives each task a point on a circle, and each node an arc of it, its *share*. The arcs are as long as the
+//! nodes are fast. All nodes see the same claims, so they arrive at nearly the same arcs without talking about them. If
+//! they differ, a claim may be lost, which costs only time.
+
+use std::collections::BTreeMap;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::picking::Place;
+
+/// A node counts as a rival for this long after its last claim. The weight of its claims halves in the same time.
+pub(super) const RIVAL_MS: u64 = 1_000;
+/// A task belongs to everybody when this node has passed over it for one to two times this long.
+pub(super) const PASSED_MS: u64 = 500;
+/// The slowest node gets at least this part of an equal share, so that it can speed up.
+const SHARE_MIN: f64 = 1.0 / 8.0;
+/// A node has this long to take a new task of its share, plus the time of three claims.
+const TURN_MS_MIN: u64 = 20;
+const TURN_MS_MAX: u64 = 250;
+
+/// What this node knows about the nodes that claim the tasks of one queue.
+#[derive(Debug, Default)]
+pub(super) struct Contention {
+    /// Until this time, this node keeps to its share. Otherwise it takes the tasks in their exact order.
+    until_ms: u64,
+    /// The recent claims of each node, by its name.
+    claims: BTreeMap<String, Claims>,
+    /// The time that the claims of this node take, on average.
+    claim_ms: u64,
+    /// The furthest task that this node has picked.
+    furthest: Option<Place>,
+    /// What `furthest` was at this time.
+    noted: (Option<Place>, u64),
+    /// What was noted before that. The tasks before it have waited long enough for their nodes.
+    overdue: Option<Place>,
+}
+
+#[derive(Debug)]
+struct Claims {
+    weight: f64,
+    last_ms: u64,
+}
+
+impl Claims {
+    fn weight_at(&self, now_ms: u64) -> f64 {
+        self.weight / (now_ms.saturating_sub(self.last_ms) as f64 / RIVAL_MS as f64).exp2()
+    }
+}
+
+impl Contention {
+    /// Call this when another node has won a task.
+    pub fn note_loss(&mut self, now_ms: u64) {
+        self.until_ms = now_ms + RIVAL_MS;
+    }
+
+    pub fn note_claim(&mut self, host: &str, at_ms: u64) {
+        if let Some(claims) = self.claims.get_mut(host) {
+            *claims = Claims { weight: claims.weight_at(at_ms) + 1.0, last_ms: claims.last_ms.max(at_ms) };
+            return;
+        }
+        self.claims.retain(|_, claims| at_ms < claims.last_ms + RIVAL_MS);
+        self.claims.insert(host.to_owned(), Claims { weight: 1.0, last_ms: at_ms });
+    }
+
+    pub fn note_claim_time(&mut self, took_ms: u64) {
+        self.claim_ms = (3 * self.claim_ms + took_ms) / 4;
+    }
+
+    pub fn note_pick(&mut self, place: &Place) {
+        if !self.furthest.as_ref().is_some_and(|furthest| is_before(place, furthest)) {
+            self.furthest = Some(place.clone());
+        }
+    }
+
+    /// The share of this node, if the queue is contended. That lasts for as long as other nodes keep claiming.
+    pub fn share(&mut self, own_name: impl FnOnce() -> String, now_ms: u64) -> Option<Share> {
+        if now_ms >= self.until_ms {
+            (self.furthest, self.noted.0, self.overdue) = (None, None, None);
+            return None;
+        }
+        if now_ms >= self.noted.1 + PASSED_MS {
+            self.overdue = std::mem::replace(&mut self.noted, (self.furthest.clone(), now_ms)).0;
+        }
+        let here = own_name();
+        self.claims.retain(|_, claims| now_ms < claims.last_ms + RIVAL_MS);
+        let rivals = || self.claims.iter().filter(|(name, _)| **name != here);
+        self.until_ms = rivals().map(|(_, claims)| claims.last_ms + RIVAL_MS).fold(self.until_ms, u64::max);
+
+        let all: f64 = self.claims.values().map(|claims| claims.weight_at(now_ms)).sum();
+        let least = all.max(1.0) * SHARE_MIN / (rivals().count() + 1) as f64;
+        let weight = |claims: &Claims| claims.weight_at(now_ms).max(least);
+        let own = self.claims.get(&here).map_or(least, weight);
+        let before: f64 = rivals().filter(|(name, _)| **name < here).map(|(_, claims)| weight(claims)).sum();
+        let total = own + rivals().map(|(_, claims)| weight(claims)).sum::<f64>();
+        Some(Share {
+            start: before / total,
+            length: own / total,
+            overdue: self.overdue.clone(),
+            turn_ms: (TURN_MS_MIN + 3 * self.claim_ms).min(TURN_MS_MAX),
+        })
+    }
+}
+
+/// The tasks that this node takes first. The circle has the length 1.
+#[derive(Debug)]
+pub(super) struct Share {
+    start: f64,
+    length: f64,
+    overdue: Option<Place>,
+    turn_ms: u64,
+}
+
+impl Share {
+    pub fn includes(&self, place: &Place) -> bool {
+        self.distance(&place.1) < self.length || self.overdue.as_ref().is_some_and(|last| is_before(place, last))
+    }
+
+    /// How long an idle node leaves a task of another share alone. That differs from node to node.
+    pub fn wait_ms(&self, id: &str) -> u64 {
+        (self.turn_ms as f64 * (1.0 + 2.0 * self.distance(id))) as u64
+    }
+
+    /// The way from the start of this share to the point of a task.
+    fn distance(&self, id: &str) -> f64 {
+        let point = f64::from(xxh3_64(id.as_bytes()) as u32) / (f64::from(u32::MAX) + 1.0);
+        (point - self.start).rem_euclid(1.0)
+    }
+}
+
+/// True if both tasks have the same priority, and the first one is older.
+fn is_before(place: &Place, other: &Place) -> bool {
+    place.0.0 == other.0.0 && place < other
+}
