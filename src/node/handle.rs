@@ -23,7 +23,7 @@ use tokio::sync::OnceCell;
 use crate::cluster::leave::hand_over_vote;
 use crate::data::DataNode;
 use crate::data::idempotency::{IdempotentRequest, write_once};
-use crate::data::import::import_document;
+use crate::data::import::{import_document, import_together};
 use crate::data::requester::Requester;
 use crate::fleet::embedded;
 use crate::monitoring::Monitor;
@@ -292,6 +292,12 @@ impl Node {
             capacity::COLLECTION => self.capacity().import(address.id(), &exported).await.map(|()| Vec::new()),
             _ => import_document(self.data(), address, exported).await,
         }
+    }
+
+    /// Like [`Node::import`], for many documents in one write. Those that have `None` must be imported one by one.
+    #[doc(hidden)]
+    pub async fn import_together(&self, documents: &[(Address, Map<String, Json>)]) -> Vec<Option<Vec<String>>> {
+        import_together(self.data(), documents).await
     }
 
     /// Finds one page of documents in a collection. The search stops if you drop the future.

@@ -13,12 +13,14 @@ use folkmoot_core::query::Filter;
 use folkmoot_node::data::filtered::{FilteredWatchSpec, watch_filtered};
 use folkmoot_node::data::find::{FindError, check_filter};
 use folkmoot_node::data::past::{PastChange, PastError, replay_where};
+use folkmoot_node::data::shared_reads::SharedDocument;
 use folkmoot_node::data::watch::{WatchExtras, WatchItem, watch_names_where};
-use folkmoot_node::{Change, FilterEvent, Moment, Node, Position, WatchError, WatchEvent};
+use folkmoot_node::{FilterEvent, Moment, Node, Position, WatchError};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 
 use crate::http::caller::Caller;
+use crate::http::condition::quoted;
 use crate::http::problem::Problem;
 use crate::http::wire;
 
@@ -29,7 +31,58 @@ pub(crate) const PREFIX_BYTES_MAX: usize = COLLECTION_BYTES_MAX + 2 + ID_BYTES_M
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// Events, each with its position. After an error, the stream has lost changes.
-pub(crate) type Changes = BoxStream<'static, Result<(Position, SubscriptionEvent), WatchError>>;
+pub(crate) type Changes = BoxStream<'static, Result<(Position, PreparedEvent), WatchError>>;
+
+/// An event whose document is already JSON text, which all subscribers share. Serialize `event` in your frame, and let
+/// [`PreparedEvent::complete`] put the document in.
+#[derive(Debug)]
+pub(crate) struct PreparedEvent {
+    /// Its document has only an id and an ETag.
+    pub event: SubscriptionEvent,
+    /// The document without its ETag.
+    pub document: Option<Arc<String>>,
+}
+
+impl PreparedEvent {
+    fn of_shared(
+        kind: fn(DocumentPut) -> SubscriptionEvent,
+        collection: &str,
+        id: &str,
+        shared: Arc<SharedDocument>,
+        position: Position,
+    ) -> Self {
+        let empty = Document { id: id.to_owned(), etag: Some(quoted(shared.etag())), ..Document::default() };
+        let put = DocumentPut {
+            collection: collection.to_owned(),
+            document: empty,
+            at: None,
+            position: position.to_string(),
+        };
+        let text = shared.into_text(|resolved| wire::text(&Document { etag: None, ..wire::document(id, resolved) }));
+        Self { event: kind(put), document: Some(text) }
+    }
+
+    /// Fills in the empty document of a serialized event. No string can contain the texts that this looks for, because
+    /// it would have their quotes escaped.
+    pub fn complete(document: Option<&Arc<String>>, frame: String) -> String {
+        let Some(document) = document else { return frame };
+        let Some((before, after)) = frame.split_once(r#","fields":{},"siblings":{}"#) else { return frame };
+        let Some(start) = document.find(r#","fields":"#) else { return frame };
+        [before, &document[start..document.len() - 1], after].concat()
+    }
+}
+
+impl From<SubscriptionEvent> for PreparedEvent {
+    fn from(mut event: SubscriptionEvent) -> Self {
+        let (SubscriptionEvent::Enter(put) | SubscriptionEvent::Update(put) | SubscriptionEvent::Put(put)) = &mut event
+        else {
+            return Self { event, document: None };
+        };
+        let empty = Document { id: put.document.id.clone(), etag: put.document.etag.take(), ..Document::default() };
+        let text = wire::text(&std::mem::replace(&mut put.document, empty));
+        Self { event, document: Some(Arc::new(text)) }
+    }
+}
 
 /// Follows the changes under `prefix` after `start`, as far as the caller may see them.
 pub(crate) fn live(
@@ -48,16 +101,18 @@ pub(crate) fn live(
     Ok(events.chain(expired).boxed())
 }
 
-fn live_event(caller: &Caller, item: WatchItem) -> Option<(Position, SubscriptionEvent)> {
+fn live_event(caller: &Caller, item: WatchItem) -> Option<(Position, PreparedEvent)> {
     match item {
-        WatchItem::Mark(position) => Some((position, SubscriptionEvent::synced(position.to_string()))),
-        WatchItem::Event(WatchEvent::Change(Change { position, address, document, .. })) => {
-            let document = document.map(|resolved| wire::document(address.id(), resolved));
-            Some((position, put_or_delete(&address, document, None, position.to_string())))
+        WatchItem::Mark(position) => Some((position, SubscriptionEvent::synced(position.to_string()).into())),
+        WatchItem::Change(position, address, Some(shared)) => {
+            let put =
+                PreparedEvent::of_shared(SubscriptionEvent::Put, address.collection(), address.id(), shared, position);
+            Some((position, put))
         }
-        WatchItem::Event(WatchEvent::Conflict { position, note, sources, ended }) => {
-            let event = if ended { SubscriptionEvent::ConflictEnded(note) } else { SubscriptionEvent::Conflict(note) };
-            caller.may_see(&sources).then_some((position, event))
+        WatchItem::Change(position, address, None) => Some((position, deleted(&address, None, position.to_string()))),
+        WatchItem::Conflict(position, note, sources, ended) => {
+            let event = if ended { SubscriptionEvent::ConflictEnded } else { SubscriptionEvent::Conflict };
+            caller.may_see(&sources).then(|| (position, event(*note).into()))
         }
     }
 }
@@ -75,20 +130,22 @@ pub(crate) fn filtered(
     Ok((start, events.boxed()))
 }
 
-fn filter_event(collection: &str, event: FilterEvent, position: Position) -> SubscriptionEvent {
-    let collection = collection.to_owned();
-    let position = position.to_string();
-    match event.map(wire::document) {
-        FilterEvent::Enter { document, .. } => {
-            SubscriptionEvent::Enter(DocumentPut { collection, document, at: None, position })
+fn filter_event(collection: &str, event: FilterEvent<Arc<SharedDocument>>, position: Position) -> PreparedEvent {
+    match event {
+        FilterEvent::Enter { id, document } => {
+            PreparedEvent::of_shared(SubscriptionEvent::Enter, collection, &id, document, position)
         }
-        FilterEvent::Update { document, .. } => {
-            SubscriptionEvent::Update(DocumentPut { collection, document, at: None, position })
+        FilterEvent::Update { id, document } => {
+            PreparedEvent::of_shared(SubscriptionEvent::Update, collection, &id, document, position)
         }
         FilterEvent::Leave { id, deleted } => {
-            SubscriptionEvent::Leave(DocumentLeft { collection, id, deleted: Some(deleted), position })
+            let collection = collection.to_owned();
+            let position = position.to_string();
+            SubscriptionEvent::Leave(DocumentLeft { collection, id, deleted: Some(deleted), position }).into()
         }
-        FilterEvent::Synced { documents } => SubscriptionEvent::Synced { position, documents: Some(documents as u64) },
+        FilterEvent::Synced { documents } => {
+            SubscriptionEvent::Synced { position: position.to_string(), documents: Some(documents as u64) }.into()
+        }
     }
 }
 
@@ -103,22 +160,16 @@ pub(crate) async fn replay(
 }
 
 /// The node has no position for a past change. Each protocol has its own way to resume a replay.
-pub(crate) fn past_event(PastChange { at, address, document }: PastChange, position: String) -> SubscriptionEvent {
-    let document = document.map(|resolved| wire::past_document(address.id(), resolved));
-    put_or_delete(&address, document, Some(at), position)
+pub(crate) fn past_event(PastChange { at, address, document }: PastChange, position: String) -> PreparedEvent {
+    let Some(resolved) = document else { return deleted(&address, Some(at), position) };
+    let collection = address.collection().to_owned();
+    let document = wire::past_document(address.id(), resolved);
+    SubscriptionEvent::Put(DocumentPut { collection, document, at: Some(at), position }).into()
 }
 
-fn put_or_delete(
-    address: &Address,
-    document: Option<Document>,
-    at: Option<Time>,
-    position: String,
-) -> SubscriptionEvent {
+fn deleted(address: &Address, at: Option<Time>, position: String) -> PreparedEvent {
     let collection = address.collection().to_owned();
-    match document {
-        Some(document) => SubscriptionEvent::Put(DocumentPut { collection, document, at, position }),
-        None => SubscriptionEvent::Delete(DocumentDeleted { collection, id: address.id().to_owned(), at, position }),
-    }
+    SubscriptionEvent::Delete(DocumentDeleted { collection, id: address.id().to_owned(), at, position }).into()
 }
 
 /// The documents under `prefix` that match `filter`, and that the caller may read.

@@ -12,6 +12,7 @@ use folkmoot_contract::{LOCK_HEADER, PROVISIONAL, url::query};
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, check_collection};
 use folkmoot_mcp::{Events, Failure, Gateway, MEMORY_DEFAULT, Reply, Request, Server, WatchStep};
 use folkmoot_node::SessionToken;
+use folkmoot_node::runtime::trees::BodyShare;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -25,6 +26,7 @@ use crate::http::permission::{Permission, Subject};
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::Parameter;
 use crate::http::routes::Route;
+use crate::http::trees;
 
 /// The maximum size of the answer to one request of a tool. A page of documents has at most 16 MiB, unless its first
 /// document is larger.
@@ -55,7 +57,8 @@ async fn serve(req: ApiRequest) -> HandlerResult {
     // The requests of the tool need permits for work, so this request must not hold one.
     req.turn.enter(&req.api.pools.long_polls).await?;
     let seen = Mutex::new(req.clock.clone());
-    let gateway = Arc::new(InProcess { req: req.clone(), seen, has_written: AtomicBool::new(false) });
+    let gateway =
+        Arc::new(InProcess { req: req.clone(), seen, has_written: AtomicBool::new(false), reply: Mutex::default() });
     let server = Server::new(gateway.clone(), memory);
     let mut request = http::Request::new(Body::from(req.received()?.bytes().to_vec()));
     *request.method_mut() = Method::POST;
@@ -74,6 +77,8 @@ struct InProcess {
     req: ApiRequest,
     seen: Mutex<SessionToken>,
     has_written: AtomicBool,
+    /// The memory in which the tool parses its latest reply.
+    reply: Mutex<Option<BodyShare>>,
 }
 
 impl InProcess {
@@ -115,8 +120,16 @@ impl Gateway for InProcess {
     fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, Failure>> {
         Box::pin(async move {
             let warning = self.req.node.lacks_data().map(str::to_owned);
+            let is_read = request.method == Method::GET;
+            self.reply.lock().take();
             let (head, body) = self.respond(request).await?.into_parts();
             let body = axum::body::to_bytes(body, REPLY_BYTES_MAX).await.map_err(unreadable)?;
+            // The tool must learn the outcome of a write even if memory is short.
+            // A request that has a share for its own body would wait for itself.
+            if is_read && !self.req.received()?.has_share() {
+                let share = trees::reserve(&self.req.node, &body, trees::COPIES_OF_PUT).await?;
+                *self.reply.lock() = share;
+            }
             let etag = head.headers.get(header::ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned);
             let clock = clock_of(&head.headers)?;
             self.seen.lock().merge(&clock);

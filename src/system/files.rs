@@ -1,10 +1,10 @@
-//! Caches, inodes, mounts, and the limit of open files.
+//! Caches, inodes, mounts, and the limits of open files and of reads.
 //!
 //! Syncs need nothing here: on macOS, `sync_all` and `sync_data` of the standard library use `F_FULLFSYNC`. Never call
 //! `fsync` directly, because it leaves the data in the cache of the drive there.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -19,6 +19,18 @@ use crate::process::Process;
 
 /// The hard limit of macOS is usually "unlimited", but a soft limit above `OPEN_MAX` may be refused or have no effect.
 const OPEN_FILES_MAX: Option<u64> = if IS_PORTABLE { Some(10_240) } else { None };
+
+/// The maximum size of a file that somebody writes by hand, such as settings or a template.
+pub const HANDWRITTEN_BYTES_MAX: u64 = 1 << 20;
+
+/// Reads a whole text, and fails if it has more than `bytes_max`. A wrong path can name a disk image or `/dev/zero`.
+pub fn read_text(source: impl Read, bytes_max: u64) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if source.take(bytes_max + 1).read_to_end(&mut bytes)? as u64 > bytes_max {
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it has more than {bytes_max} bytes")));
+    }
+    String::from_utf8(bytes).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not valid UTF-8"))
+}
 
 /// Raises the limit of open files to `wanted`, or as far as the system allows. Never lowers it.
 pub fn raise_open_limit(wanted: u64) -> io::Result<()> {

@@ -227,10 +227,13 @@ async fn a_read_finds_no_expired_document_and_marks_it() {
     let_expire(&node).await;
     let mut exported = Vec::new();
     let export = DocumentExport::begin(node.data(), Some(vec!["c".to_owned()])).unwrap();
-    let visited = export.for_each(|name, _| {
-        exported.push(name.to_owned());
-        ControlFlow::Continue(())
-    });
+    let visited = export.for_each(
+        |name, _| name.to_owned(),
+        |json| {
+            exported.push(serde_json::from_slice::<String>(&json).unwrap());
+            ControlFlow::Continue(())
+        },
+    );
     assert_eq!((visited, exported, is_marked(&node)), (Ok(()), vec!["c/kept".to_owned()], true));
 }
 

@@ -6,8 +6,9 @@ use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::engine::schemas;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::cache::is_copy;
+use serde::Serialize;
 
-use super::read::resolve_copies;
+use super::read::serialize_copies;
 use super::snapshot::{PAGES_AT_ONCE, Snapshot, walk};
 use crate::data::DataNode;
 use crate::runtime::names::is_internal;
@@ -38,14 +39,19 @@ impl DocumentExport {
         &self.collections
     }
 
-    /// Calls `visit` with the name and the contents of each document, until it breaks. This blocks the thread.
-    pub fn for_each(self, mut visit: impl FnMut(&str, ResolvedDocument) -> ControlFlow<()>) -> Result<(), Broken> {
+    /// Calls `visit` with the JSON of each document, in the form that `shape` gives it from its name and its contents,
+    /// until `visit` breaks. This blocks the thread.
+    pub fn for_each<T: Serialize>(
+        self,
+        shape: impl Fn(&str, ResolvedDocument) -> T,
+        mut visit: impl FnMut(Vec<u8>) -> ControlFlow<()>,
+    ) -> Result<(), Broken> {
         let Self { node, mut snapshot, collections } = self;
         for collection in collections {
             let rules = snapshot.rules.clone();
             let copies = walk(&node, &mut snapshot, &format!("{collection}/"), None, PAGES_AT_ONCE);
-            let mut documents = resolve_copies(&node, rules, copies.filter(|(name, _)| !is_copy(name)));
-            if documents.try_for_each(|(name, resolved)| visit(&name, resolved)).is_break() {
+            let mut documents = serialize_copies(&node, rules, copies.filter(|(name, _)| !is_copy(name)), &shape);
+            if documents.try_for_each(|(_, json)| visit(json)).is_break() {
                 break;
             }
         }

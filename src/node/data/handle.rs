@@ -22,7 +22,7 @@ use tokio::time::Interval;
 
 use super::advisor::{Advisor, TrainingLock};
 use super::conflicts::{ConflictTracker, Conflicts};
-use super::filtered::WatchSessions;
+use super::filtered::{Routers, WatchSessions};
 use super::find::SharedSearchState;
 use super::idempotency::{IdempotentRequest, KeyBudget, KeyRetention};
 use super::marks::CopyBudget;
@@ -30,6 +30,7 @@ use super::past::History;
 use super::plan_queues::PlanQueues;
 use super::requester::Requester;
 use super::schemas::Schemas;
+use super::shared_reads::SharedReads;
 use super::snapshot::SharedRules;
 use super::write::{DocumentWrite, OpenCommitGroup, UpdateLocks};
 use crate::Broken;
@@ -83,6 +84,8 @@ pub(crate) struct DataState {
     pub(super) searches: SharedSearchState,
     pub(super) rules: SharedRules,
     pub(super) copy_budget: CopyBudget,
+    pub(super) shared_reads: SharedReads,
+    pub(super) routers: Routers,
     /// Workflows get these three from their [`Host`](folkmoot_fleet::Host).
     pub(super) queue_index: Mutex<QueueIndex>,
     pub(super) offline: Mutex<OfflineState>,
@@ -122,6 +125,8 @@ impl DataState {
             searches: SharedSearchState::default(),
             rules: SharedRules::default(),
             copy_budget: CopyBudget::default(),
+            shared_reads: SharedReads::default(),
+            routers: Routers::on_this_runtime(),
             queue_index: Mutex::default(),
             offline: Mutex::default(),
             accounts: EscrowAccounts::default(),

@@ -59,7 +59,10 @@ impl Host for DataNode {
 
     async fn propose(&self, name: &str, request: QuorumRequest) -> QuorumResult {
         let takes = matches!(&request, QuorumRequest::Fields(change) if change.take.is_some());
-        let reply = self.inner.request_quorum(move |replica, now| replica.propose(name, request, now)).await?;
+        let reply = match request {
+            QuorumRequest::Fields(_) => self.inner.request_quorum_with_others(name, request).await?,
+            _ => self.inner.request_quorum(move |replica, now| replica.propose(name, request, now)).await?,
+        };
         if tracing::enabled!(target: LeaseLogRecord::LOG_TARGET, tracing::Level::DEBUG)
             && let Some(news) = LeaseLogRecord::of(name, takes, &reply)
         {
@@ -68,9 +71,25 @@ impl Host for DataNode {
         Ok(reply)
     }
 
+    fn prepare_ahead(&self, names: Vec<String>) {
+        self.inner.quorum_requests.prepare_with_next(names);
+    }
+
+    fn edit_before_next_commit(
+        &self,
+        address: &Address,
+        edits: impl FnOnce(&Replica) -> Vec<Edit>,
+    ) -> Result<(), WriteError> {
+        edit_as_owner(self, address, Durability::Memory, edits)
+    }
+
+    fn commit_now(&self) {
+        // A node that is broken commits nothing any more.
+        _ = self.inner.with_replica(Replica::commit_own_writes);
+    }
+
     fn edit_with(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError> {
-        let compute = |replica: &Replica, _| Ok(vec![DocumentWrite::edit(address.clone(), edits(replica))]);
-        self.without_locks().apply_now(WriteOrigin::Owner, Durability::Local, compute).map(drop)
+        edit_as_owner(self, address, Durability::Local, edits)
     }
 
     fn write_with(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
@@ -142,6 +161,16 @@ impl Host for DataNode {
     fn planted(&self, _: Mutant) -> bool {
         false
     }
+}
+
+fn edit_as_owner(
+    node: &DataNode,
+    address: &Address,
+    durability: Durability,
+    edits: impl FnOnce(&Replica) -> Vec<Edit>,
+) -> Result<(), WriteError> {
+    let compute = |replica: &Replica, _| Ok(vec![DocumentWrite::edit(address.clone(), edits(replica))]);
+    node.without_locks().apply_now(WriteOrigin::Owner, durability, compute).map(drop)
 }
 
 impl UpkeepHost for DataNode {

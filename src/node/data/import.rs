@@ -1,15 +1,16 @@
 //! Imports the documents of a backup from `folkmoot export`. Each document is imported separately, so an error in one
-//! does not affect the others.
+//! does not affect the others. Ordinary documents first get the chance to share one write.
 //!
 //! A backup is older than the running cluster. So VMs, tasks and locks that are in use stay unchanged, and fields of
 //! the type `quorum` change only by a new decision of the voters. The result names every field that differs from the
 //! backup.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use folkmoot_core::crdt::FieldKind;
-use folkmoot_core::document::collections::CollectionProperty;
-use folkmoot_core::document::{Address, PlanError, path};
+use folkmoot_core::document::collections::{self, CollectionProperty};
+use folkmoot_core::document::{Address, PlanError, Schema, path};
 use folkmoot_fleet::capacity::CapacityError;
 use folkmoot_fleet::deciding::{decide_before_creation, read_decided};
 use folkmoot_fleet::presence::PresenceFields;
@@ -107,6 +108,7 @@ pub(crate) async fn import_document(
     let here = current_fields(node, address);
     let untouched = if is_task { fields_that_a_task_keeps(node, &wanted, &here) } else { BTreeSet::new() };
     let mut decision = decision_of_backup(node, address, &wanted, &here);
+    drop(here);
     decision.set.retain(|(field, _)| !untouched.contains(field));
     let request = node.new_request_id();
     let decide = || async {
@@ -130,11 +132,54 @@ pub(crate) async fn import_document(
     // Decide again now that the document exists. This writes the decided fields into the document, even if the
     // voters have already deleted the first decision.
     decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
-    let mut here = node.if_intact(|| current_fields(node, address))?;
-    here.retain(|field, value| wanted.contains_key(field) || schema.default_of(field) != Some(&*value));
-    let mut kept = differing_fields(&wanted, &here);
+    let mut kept = node.if_intact(|| kept_fields(node, address, &schema, &wanted))?;
     kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_self_reported(field));
     Ok(kept)
+}
+
+/// Imports the ordinary ones among these documents in one write, and returns for each the fields that differ from the
+/// backup. A document has `None` if it needs [`import_document`], as all do if one of them is refused.
+pub(crate) async fn import_together(
+    node: &DataNode,
+    documents: &[(Address, Map<String, Json>)],
+) -> Vec<Option<Vec<String>>> {
+    let schemas = Vec::from_iter(documents.iter().map(|(address, _)| ordinary_schema(node, address.collection())));
+    let ordinary = documents.iter().zip(&schemas).filter(|(_, schema)| schema.is_some());
+    let restore = |(address, fields): &(Address, Map<String, Json>)| DocumentWrite {
+        missing: Missing::Create,
+        diff: true,
+        ..DocumentWrite::new(address.clone(), WriteBody::Restore(fields.clone()))
+    };
+    let writes = Vec::from_iter(ordinary.map(|(document, _)| restore(document)));
+    let has_repeats = BTreeSet::from_iter(writes.iter().map(|write| write.address.as_str())).len() < writes.len();
+    if writes.is_empty() || has_repeats || node.write_as(WriteOrigin::Owner, writes, Durability::Memory).await.is_err()
+    {
+        return vec![None; documents.len()];
+    }
+    let mut kept = Vec::with_capacity(documents.len());
+    for ((address, wanted), schema) in documents.iter().zip(schemas) {
+        // Only a declared type can keep another value than the one that is written.
+        let check = |schema: Arc<Schema>| match schema.fields.is_empty() {
+            true => Vec::new(),
+            false => kept_fields(node, address, &schema, wanted),
+        };
+        kept.push(schema.map(check));
+    }
+    kept
+}
+
+/// The schema of a collection whose documents an import can simply write: it is the user's, and needs no voters.
+fn ordinary_schema(node: &DataNode, collection: &str) -> Option<Arc<Schema>> {
+    let schema = node.schema_of(collection);
+    let needs_care = schema.fields.values().any(|field| matches!(field.kind, FieldKind::Quorum | FieldKind::GSet));
+    (collections::find(collection).is_none() && !needs_care && !schema.has_renames()).then_some(schema)
+}
+
+/// The fields that differ from the backup after the import of a document.
+fn kept_fields(node: &DataNode, address: &Address, schema: &Schema, wanted: &Map<String, Json>) -> Vec<String> {
+    let mut here = current_fields(node, address);
+    here.retain(|field, value| wanted.contains_key(field) || schema.default_of(field) != Some(&*value));
+    differing_fields(wanted, &here)
 }
 
 /// The fields about attempts that the import of a task must not write. `here` is the task that this cluster has.
@@ -181,6 +226,8 @@ pub(crate) async fn restore_fields(
         let given = wanted.iter().filter(|(field, _)| !stay(field));
         let kept = here.iter().filter(|(field, _)| stay(field));
         let fields = given.chain(kept).map(|(field, value)| (field.clone(), value.clone())).collect();
+        // The values can be large, and the write decodes them again.
+        let present = BTreeSet::from_iter(here.into_iter().map(|(field, _)| field));
         let write = DocumentWrite {
             create_only: etag.is_none(),
             if_match: etag.map(|etag| IfMatch::Tags(vec![etag])),
@@ -191,7 +238,7 @@ pub(crate) async fn restore_fields(
         match node.write_as(WriteOrigin::Owner, vec![write], Durability::Memory).await {
             Ok(_) => return Ok(()),
             Err(WriteError::Precondition { .. }) => tries += 1,
-            Err(error) => match irreversible_field(&error, &here) {
+            Err(error) => match irreversible_field(&error, &present) {
                 Some(field) if stays.insert(field.clone()) => {}
                 _ => return Err(error.into()),
             },
@@ -273,7 +320,7 @@ pub(crate) fn has_changed(
 
 /// If a write failed because a field does not accept an older value, returns that field. Returns `None` for all other
 /// errors.
-fn irreversible_field(error: &WriteError, here: &Map<String, Json>) -> Option<String> {
+fn irreversible_field(error: &WriteError, present: &BTreeSet<String>) -> Option<String> {
     let path = match error {
         WriteError::Frozen { field, .. }
         | WriteError::Plan {
@@ -286,7 +333,7 @@ fn irreversible_field(error: &WriteError, here: &Map<String, Json>) -> Option<St
         } => field,
         _ => return None,
     };
-    Some(path::field(path).into_owned()).filter(|field| here.contains_key(field))
+    Some(path::field(path).into_owned()).filter(|field| present.contains(field))
 }
 
 /// The fields whose values differ between `wanted` and `here`, sorted by name.

@@ -12,10 +12,11 @@ use folkmoot_fleet::Host;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::read::resolve_copy_under;
+use super::shared_reads::SharedDocument;
 use super::snapshot::{DocumentCopy, QUICK_DOCUMENTS_MAX, Snapshot};
+use crate::Broken;
 use crate::data::DataNode;
 use crate::runtime::replica_lock::block_in_place;
-use crate::{Broken, ResolvedDocument};
 
 /// The copies of all watches may have this size together. A copy takes memory only once its original is replaced, but a
 /// slow reader can keep it for that long.
@@ -60,7 +61,9 @@ impl PendingCopies {
     }
 
     /// Reads one of the documents that were asked for. `None` if it did not exist.
-    pub fn read(&self, node: &DataNode, name: &str) -> Result<Option<ResolvedDocument>, Broken> {
-        node.if_intact(|| resolve_copy_under(node, Some(&self.rules), name, self.documents.get(name)?))
+    pub fn read(&self, node: &DataNode, name: &str) -> Result<Option<Arc<SharedDocument>>, Broken> {
+        let resolved =
+            node.if_intact(|| resolve_copy_under(node, Some(&self.rules), name, self.documents.get(name)?))?;
+        Ok(resolved.map(SharedDocument::new))
     }
 }

@@ -24,10 +24,13 @@ pub mod past;
 pub(crate) mod plan;
 pub(crate) mod plan_queues;
 pub mod read;
+pub mod request_size;
 pub mod requester;
 pub(crate) mod reserved;
 pub mod schemas;
+pub mod shared_reads;
 pub(crate) mod snapshot;
+pub mod verbatim;
 pub mod watch;
 pub mod write;
 

@@ -4,7 +4,7 @@
 use std::cell::{LazyCell, OnceCell};
 
 use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
-use folkmoot_core::document::{Address, DocumentView, Patch, PatchError, Revision, Schema, Write, path};
+use folkmoot_core::document::{Address, Indivisible, Patch, PatchError, PatchedParts, Revision, Schema, Write, path};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::{tasks, vms};
 use json_patch::PatchOperation;
@@ -97,18 +97,20 @@ impl<'a> DocumentBeforeWrite<'a> {
         }
     }
 
-    /// The fields that a merge patch names, as readers see them. `None` if the caller must read the whole document: a
-    /// resolver may look at any field, and the fields of a knowledge conflict depend on each other. Only a read of the
-    /// whole document leaves out what the requester must not see.
-    fn named_by(&self, patch: &Patch) -> Option<DocumentView> {
-        let (PriorSource::Here(replica, name, _), Patch::Merge(Json::Object(patch))) = (&self.source, patch) else {
-            return None;
+    /// The parts that a patch names, as readers see them. `None` if the caller must read the whole document.
+    fn named_by(&self, patch: &Patch, indivisible: &Indivisible) -> Option<PatchedParts> {
+        let (name, document, replica_table) = match self.source {
+            PriorSource::Here(replica, name, _) => {
+                (name, replica.state().document(name)?, replica.state().replica_table())
+            }
+            PriorSource::Copied(copied) => copied?.stored(),
         };
-        let needs_all = is_knowledge_conflict(name) || self.node.requester.hides_copied_results(name);
-        let document = replica.state().document(name).filter(|_| !needs_all)?;
-        let is_named = |field: &str| self.schema.names(field).any(|name| patch.contains_key(name));
-        let view = DocumentView::of_fields(document, self.schema, replica.state().replica_table(), &is_named)?;
-        view.siblings.is_empty().then_some(view)
+        // The fields of a knowledge conflict depend on each other. And only a read of the whole document leaves out what
+        // the requester must not see.
+        if is_knowledge_conflict(name) || self.node.requester.hides_copied_results(name) {
+            return None;
+        }
+        PatchedParts::read(patch, indivisible, document, self.schema, replica_table)
     }
 }
 
@@ -203,12 +205,15 @@ fn to_plain_write(
         WriteBody::JsonPatch(patch) => Patch::Json(patch),
         WriteBody::MergePatch(patch) => Patch::Merge(patch),
     };
-    let view = match read.into_inner() {
-        _ if create && earlier == EarlierInTransaction::Deleted => None,
-        Some(shown) => shown.map(|resolved| resolved.view),
-        None => before.named_by(&patch).or_else(|| Some(before.resolved()?.view)),
+    let revision = if create && earlier == EarlierInTransaction::Deleted {
+        Revision::new(patch, None, before.schema, write.diff)
+    } else if let Some(parts) = before.named_by(&patch, &write.indivisible) {
+        parts.revise(patch, before.schema, write.diff)
+    } else {
+        let whole = read.into_inner().unwrap_or_else(|| before.resolved());
+        Revision::new(patch, whole.map(|resolved| resolved.view), before.schema, write.diff)
     };
-    Revision::new(patch, view, before.schema, write.diff).map(Write::Revision).map_err(|error| match error {
+    revision.map(Write::Revision).map_err(|error| match error {
         PatchError::Names(error) => WriteError::Plan { index, error },
         PatchError::Conflict(reason) => refused(reason),
     })

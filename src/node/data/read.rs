@@ -1,6 +1,7 @@
 //! Reads and lists documents from this node's replica, without asking other nodes. Readers share the replica's lock.
 //! For read-your-writes, a reader can first wait until the node has all writes that its session token names.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +17,14 @@ use folkmoot_core::engine::session::token_of_document;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::presence::PresenceFields;
+use serde::Serialize;
 use serde_json::Value as Json;
 use xxhash_rust::xxh3::xxh3_64;
 
 #[cfg(doc)]
 use crate::Node;
 use crate::data::snapshot::{DocumentCopy, PAGES_AT_ONCE, Snapshot, walk};
+use crate::data::verbatim::Verbatim;
 use crate::data::{DataNode, expiry};
 use crate::runtime::replica_lock::block_in_place;
 use crate::{Broken, SessionToken};
@@ -90,6 +93,7 @@ const RESOLVING_US_MAX: u64 = 5_000;
 
 /// A copy of a document with everything that is needed to decode it without the replica's lock. Copying is cheap,
 /// because the copy shares its pages with the original.
+#[derive(Clone)]
 pub(crate) struct DetachedDocument {
     name: String,
     document: Document,
@@ -118,12 +122,29 @@ impl DataNode {
     /// Reads a copied document without the lock, so that writers do not wait.
     pub(crate) fn resolve_detached(&self, copied: &DetachedDocument, now: Now) -> Option<ResolvedDocument> {
         let DetachedDocument { name, document, schema_hash, replica_table, .. } = copied;
+        let _share = self.inner.memory.trees.reserve_for(document, 1);
         let read = || Some((copied.merged()?, document::etag(document, replica_table)));
         let (merged, entries) = block_in_place(read)?;
         let held = entries.wrapping_add(*schema_hash);
         let replica = self.inner.replica.read();
         let rules = copied.rules.as_deref().unwrap_or(replica.schemas());
         Some(self.requester.redact(name, resolve_merged(&replica, rules, name, document, merged, held, now)))
+    }
+
+    /// Like [`DataNode::resolve_detached`], but leaves the lists and objects in `verbatim`, as far as it can.
+    fn resolve_for_json(
+        &self,
+        copied: &DetachedDocument,
+        now: Now,
+        verbatim: &mut Verbatim,
+    ) -> Option<ResolvedDocument> {
+        if let Some(document) = block_in_place(|| verbatim.cut(&copied.name, &copied.document, &copied.schema)) {
+            let resolved = self.resolve_detached(&DetachedDocument { document, ..copied.clone() }, now)?;
+            if resolved.view.siblings.is_empty() {
+                return Some(resolved);
+            }
+        }
+        self.resolve_detached(copied, now)
     }
 
     /// A document as the sender of this handle's request sees it. `None` if it is hidden.
@@ -156,6 +177,11 @@ impl DetachedDocument {
         }
     }
 
+    /// The name and the cells of the document, and the ids of their writers.
+    pub(crate) fn stored(&self) -> (&str, &Document, &ReplicaTable) {
+        (&self.name, &self.document, &self.replica_table)
+    }
+
     /// The fields before their conflicts are resolved. `None` if the document is hidden.
     pub(crate) fn merged(&self) -> Option<DocumentView> {
         Some(knowledge::expand_into_siblings(
@@ -166,7 +192,7 @@ impl DetachedDocument {
 }
 
 /// True if a document must be read from a [`DetachedDocument`], because it would hold the lock for too long.
-fn is_slow_to_read(replica: &Replica, document: &Document) -> bool {
+pub(super) fn is_slow_to_read(replica: &Replica, document: &Document) -> bool {
     document.live_bytes() > BYTES_AT_ONCE || is_cold(document, replica.state().replica_table())
 }
 
@@ -187,6 +213,49 @@ pub(crate) fn resolve_copy_under(
     }
     let rules = rules.map_or(replica.schemas(), Arc::as_ref);
     Some(node.requester.redact(name, resolve_under(&replica, rules, name, document, now)?))
+}
+
+/// Like [`resolve_copy_under`], for a document that is only serialized with `verbatim`.
+pub(crate) fn resolve_copy_for_json(
+    node: &DataNode,
+    rules: &Arc<Schemas>,
+    (name, document): &DocumentCopy,
+    verbatim: &mut Verbatim,
+) -> Option<ResolvedDocument> {
+    if document.live_bytes() <= BYTES_AT_ONCE {
+        return resolve_copy_under(node, Some(rules), name, document);
+    }
+    let copied = DetachedDocument::under(&node.inner.replica.read(), Some(rules), name, document);
+    node.resolve_for_json(&copied, node.now(), verbatim)
+}
+
+/// The name and the JSON of each copy, in the form that `shape` gives it. Only a few documents are decoded at a time,
+/// and none stays decoded between two items.
+pub(crate) fn serialize_copies<T: Serialize>(
+    node: &DataNode,
+    rules: Arc<Schemas>,
+    copies: impl Iterator<Item = DocumentCopy>,
+    shape: impl Fn(&str, ResolvedDocument) -> T,
+) -> impl Iterator<Item = (Arc<str>, Vec<u8>)> {
+    let mut copies = copies.peekable();
+    let groups = std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let mut small = Vec::new();
+        while let Some(copy) = copies.next_if(|(_, document)| bytes + document.live_bytes() <= BYTES_AT_ONCE) {
+            bytes += copy.1.live_bytes();
+            small.push(copy);
+        }
+        let mut verbatim = Verbatim::default();
+        let resolved = if small.is_empty() {
+            let large = copies.next()?;
+            Vec::from_iter(resolve_copy_for_json(node, &rules, &large, &mut verbatim).map(|it| (large.0, it)))
+        } else {
+            Vec::from_iter(resolve_copies(node, rules.clone(), small.into_iter()))
+        };
+        let serialize = |(name, resolved): (Arc<str>, _)| (name.clone(), verbatim.to_json(&shape(&name, resolved)));
+        Some(Vec::from_iter(resolved.into_iter().map(serialize)))
+    });
+    groups.flatten()
 }
 
 /// Like [`resolve_copy_under`] for each of the copies, but takes the lock less often.
@@ -247,7 +316,13 @@ impl DataNode {
         after: Option<&str>,
         limit: usize,
     ) -> Result<Listed, Broken> {
-        list_with_byte_limit(self, collection, prefix, after, limit, LISTING_BYTES_MAX)
+        let (items, has_more) = self.if_intact(|| {
+            let (rules, copies, has_more) = copy_page(self, collection, prefix, after, limit, LISTING_BYTES_MAX);
+            let with_id = |(name, resolved): (Arc<str>, _)| (name[collection.len() + 1..].to_owned(), resolved);
+            (Vec::from_iter(resolve_copies(self, rules, copies.into_iter()).map(with_id)), has_more)
+        })?;
+        let next = items.last().filter(|_| has_more).map(|(id, _)| id.clone());
+        Ok((items, next))
     }
 
     /// Iterates over the documents of a collection, sorted by id, as they are at the time of this call. Starts after the
@@ -314,6 +389,26 @@ pub fn satisfies(node: &DataNode, token: &SessionToken) -> bool {
 /// Passes the result of [`Node::read`] to `then`, without the replica's lock. If the document is large, another
 /// thread takes over the tasks of this thread until `then` returns.
 pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) -> R) -> Result<R, Broken> {
+    read_by(node, address, |copied, now| node.resolve_detached(copied, now), then)
+}
+
+/// Like [`read_with`], for a caller that only serializes the document.
+pub fn read_for_json<R>(
+    node: &DataNode,
+    address: &Address,
+    then: impl FnOnce(Read, &Verbatim) -> R,
+) -> Result<R, Broken> {
+    let verbatim = RefCell::new(Verbatim::default());
+    let resolve = |copied: &DetachedDocument, now| node.resolve_for_json(copied, now, &mut verbatim.borrow_mut());
+    read_by(node, address, resolve, |read| then(read, &verbatim.borrow()))
+}
+
+fn read_by<R>(
+    node: &DataNode,
+    address: &Address,
+    resolve_large: impl FnOnce(&DetachedDocument, Now) -> Option<ResolvedDocument>,
+    then: impl FnOnce(Read) -> R,
+) -> Result<R, Broken> {
     let name = address.as_str();
     let now = node.now();
     let mut replica = node.read_data()?;
@@ -339,7 +434,7 @@ pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) 
             if !has_removed_pages {
                 token.merge(&token_of_document(&copied.document, &copied.replica_table, &stable));
             }
-            let document = node.if_intact(|| node.resolve_detached(&copied, now))?;
+            let document = node.if_intact(|| resolve_large(&copied, now))?;
             Ok(then(Read { document, token }))
         });
     }
@@ -349,38 +444,48 @@ pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) 
     Ok(then(Read { document, token }))
 }
 
-/// Like [`Node::list`], but stops once the stored size of the listed documents reaches `bytes_max`.
-pub fn list_with_byte_limit(
+/// Like [`Node::list`], for a caller that sends the documents as JSON. `then` gets the name and the JSON of each, in the
+/// form that `shape` gives it, and whether more documents follow. They are decoded only as far as `then` takes them.
+pub fn list_as_json<T: Serialize, R>(
+    node: &DataNode,
+    (collection, prefix): (&str, &str),
+    after: Option<&str>,
+    (limit, bytes_max): (usize, usize),
+    shape: impl Fn(&str, ResolvedDocument) -> T,
+    then: impl FnOnce(&mut dyn Iterator<Item = (Arc<str>, Vec<u8>)>, bool) -> R,
+) -> Result<R, Broken> {
+    node.if_intact(|| {
+        let (rules, copies, has_more) = copy_page(node, collection, prefix, after, limit, bytes_max);
+        then(&mut serialize_copies(node, rules, copies.into_iter(), shape), has_more)
+    })
+}
+
+/// Copies documents until their stored size reaches `bytes_max`. The last result is true if more documents follow.
+fn copy_page(
     node: &DataNode,
     collection: &str,
     prefix: &str,
     after: Option<&str>,
     limit: usize,
     bytes_max: usize,
-) -> Result<Listed, Broken> {
+) -> (Arc<Schemas>, Vec<DocumentCopy>, bool) {
     let wanted = format!("{collection}/{prefix}");
     let after = after.map(|after| format!("{collection}/{after}"));
-    let (items, has_more) = node.if_intact(|| {
-        let snapshot = Snapshot::take(node, &wanted);
-        let rules = snapshot.rules.clone();
-        let mut copies = walk(node, snapshot, &wanted, after.as_deref(), limit.saturating_add(1).min(PAGES_AT_ONCE));
-        let mut page = Vec::new();
-        let mut bytes = 0;
-        while page.len() < limit
-            && bytes < bytes_max
-            && let Some(copy) = copies.next()
-        {
-            bytes += copy.1.live_bytes();
-            page.push(copy);
-        }
-        let has_more = copies.next().is_some();
-        // As long as the snapshot exists, writers have to copy what they change.
-        drop(copies);
-        let with_id = |(name, resolved): (Arc<str>, _)| (name[collection.len() + 1..].to_owned(), resolved);
-        (Vec::from_iter(resolve_copies(node, rules, page.into_iter()).map(with_id)), has_more)
-    })?;
-    let next = items.last().filter(|_| has_more).map(|(id, _)| id.clone());
-    Ok((items, next))
+    // As long as the snapshot exists, writers have to copy what they change. So the documents are decoded afterwards.
+    let snapshot = Snapshot::take(node, &wanted);
+    let rules = snapshot.rules.clone();
+    let mut copies = walk(node, snapshot, &wanted, after.as_deref(), limit.saturating_add(1).min(PAGES_AT_ONCE));
+    let mut page = Vec::new();
+    let mut bytes = 0;
+    while page.len() < limit
+        && bytes < bytes_max
+        && let Some(copy) = copies.next()
+    {
+        bytes += copy.1.live_bytes();
+        page.push(copy);
+    }
+    let has_more = copies.next().is_some();
+    (rules, page, has_more)
 }
 
 /// Returns the first `limit` items. If more items follow, also returns the id of the last returned item.

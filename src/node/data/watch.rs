@@ -1,8 +1,9 @@
 //! Watches changes of documents, in the order in which they became visible at this node.
 //!
 //! A ring buffer keeps the names of the most recently changed documents. A watch takes the next name and then reads
-//! the document as it is now. So a slow reader gets fewer but newer states. If the ring has dropped a change that a
-//! watch needs, the watch ends. So a reader never misses changes silently. A watch can also send marks: see `marks.rs`.
+//! the document as it is now. That event also stands for the document's other changes so far, so a slow reader gets
+//! fewer but newer states. If the ring has dropped a change that a watch needs, the watch ends. So a reader never misses
+//! changes silently. A watch can also send marks: see `marks.rs`.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -19,14 +20,16 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 
 use super::conflicts::DataSources;
-use super::filtered::{FilterEvents, FilteredWatchSpec, WATCHED_MAX, watch_filtered};
+use super::filtered::{FilterEvents, FilteredWatchSpec, WATCHED_MAX, watch_resolved};
 use super::marks::PendingCopies;
 use super::read::ResolvedDocument;
+use super::shared_reads::{SharedDocument, read_changed};
 use super::snapshot::Snapshot;
 use crate::Broken;
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
+use crate::runtime::recent::RingCursor;
 use crate::runtime::ring::{RingEntry, WATCHES_MAX, conflict_note, document_of};
 use crate::runtime::watchers::{WatchInterest, Watcher};
 
@@ -129,14 +132,31 @@ pub enum WatchEvent {
     },
 }
 
-/// What a watch sends if its reader may have asked for marks.
+/// What a watch sends to the server: a [`WatchEvent`] whose document is shared with other watches, or a mark.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "most values are events, and none is stored")]
 pub enum WatchItem {
-    /// A change.
-    Event(WatchEvent),
+    /// The members of a [`Change`].
+    Change(Position, Address, Option<Arc<SharedDocument>>),
+    /// The members of a [`WatchEvent::Conflict`].
+    Conflict(Position, Box<ConflictNote>, DataSources, bool),
     /// The watch has sent all changes up to this position, and none of its documents was newer.
     Mark(Position),
+}
+
+impl WatchItem {
+    /// `None` for a mark.
+    pub fn into_event(self) -> Option<WatchEvent> {
+        match self {
+            Self::Change(position, address, document) => {
+                let document = document.map(SharedDocument::into_resolved);
+                Some(WatchEvent::Change(Change { position, address, document }))
+            }
+            Self::Conflict(position, note, sources, ended) => {
+                Some(WatchEvent::Conflict { position, note: *note, sources, ended })
+            }
+            Self::Mark(_) => None,
+        }
+    }
 }
 
 /// What a watch without a filter sends besides the changes of documents.
@@ -163,8 +183,12 @@ pub(crate) struct WatchRegistration(DataNode, Arc<Watcher>);
 impl WatchRegistration {
     /// A star in `prefix` is an ordinary character.
     pub fn new(node: &DataNode, prefix: &str, wants: WatchInterest) -> Result<Self, WatchError> {
+        Self::of(node, Watcher::new(prefix, wants))
+    }
+
+    pub fn of(node: &DataNode, watcher: Watcher) -> Result<Self, WatchError> {
         node.supervisor().check_intact()?;
-        let watcher = Arc::new(Watcher::new(prefix, wants));
+        let watcher = Arc::new(watcher);
         if !node.inner.ring.add_watcher(&watcher) {
             return Err(WatchError::TooMany);
         }
@@ -174,6 +198,16 @@ impl WatchRegistration {
     /// Returns the name of the next changed document of this watch after position `count`.
     pub fn next_document(&self, count: &mut u64) -> Result<Option<Arc<str>>, FellBehind> {
         self.0.inner.ring.next(count, &self.1).map(document_of)
+    }
+
+    /// Returns the name of the next document that this watch must read. That read also stands for the
+    /// document's other changes so far.
+    pub(super) fn next_to_read(&self, cursor: &mut RingCursor) -> Result<Option<Arc<str>>, FellBehind> {
+        self.0.inner.ring.next_to_read(cursor, &self.1).map(document_of)
+    }
+
+    pub(super) fn watcher(&self) -> &Arc<Watcher> {
+        &self.1
     }
 
     /// Returns the changes after position `count`. The watch keeps its place.
@@ -237,7 +271,7 @@ impl DataNode {
         filter: Filter,
         since: Option<Position>,
     ) -> Result<FilterEvents, WatchError> {
-        watch_filtered(self, &FilteredWatchSpec::new(prefix, filter)?, since).map(|(_, events)| events)
+        watch_resolved(self, &FilteredWatchSpec::new(prefix, filter)?, since)
     }
 
     /// See [`Node::watch_with_marks`].
@@ -248,7 +282,7 @@ impl DataNode {
         since: Option<Position>,
     ) -> Result<FilterEvents, WatchError> {
         let spec = FilteredWatchSpec { marks: true, ..FilteredWatchSpec::new(prefix, filter)? };
-        watch_filtered(self, &spec, since).map(|(_, events)| events)
+        watch_resolved(self, &spec, since)
     }
 }
 
@@ -265,11 +299,7 @@ pub fn watch_names_where(
 }
 
 fn only_events(items: BoxStream<'static, WatchItem>) -> BoxStream<'static, WatchEvent> {
-    let event = |item| match item {
-        WatchItem::Event(event) => Some(event),
-        WatchItem::Mark(_) => None,
-    };
-    items.filter_map(move |item| std::future::ready(event(item))).boxed()
+    items.filter_map(|item| std::future::ready(item.into_event())).boxed()
 }
 
 /// Like [`Node::watch_all`], but reports only the conflicts.
@@ -325,7 +355,7 @@ fn watch_ring(
     node.check_has_data()?;
     let ring = &node.inner.ring;
     let (oldest, newest) = ring.bounds();
-    let mut count = match since {
+    let start = match since {
         None => newest,
         Some(at) if at.run == ring.incarnation_tag && (oldest..=newest).contains(&at.count) => at.count,
         Some(_) => {
@@ -340,40 +370,41 @@ fn watch_ring(
     let items = async_stream::stream! {
         let node = &open.0;
         let ring = &node.inner.ring;
+        let mut cursor = RingCursor::at(start);
         // The position from which on the watch tries to send a mark. `None` if it owes none.
-        let mut mark_from = marks.then_some(count);
+        let mut mark_from = marks.then_some(start);
         while node.supervisor().check_intact().is_ok() {
-            if mark_from.is_some_and(|from| count >= from) {
-                let PendingChanges { entries, snapshot, position } = open.pending(count);
+            if mark_from.is_some_and(|from| cursor.position >= from) {
+                let PendingChanges { entries, snapshot, position } = open.pending(cursor.position);
                 let Ok(mut entries) = entries else { return };
                 entries.retain(|(_, entry)| is_sent(entry));
-                keep_last_changes(&mut entries);
+                keep_first_changes(&mut entries);
                 let names = Vec::from_iter(entries.iter().map(|(_, entry)| Arc::from(entry.name())));
                 mark_from = Some(position);
                 let Some(copies) = PendingCopies::of(node, snapshot, &names) else { continue };
                 drop(names);
                 for (at, entry) in entries {
-                    let Ok(event) = event_of(node, at, entry, Some(&copies)) else { return };
-                    if let Some(event) = event {
-                        yield WatchItem::Event(event);
+                    let Ok(item) = item_of(node, at, entry, Some(&copies)) else { return };
+                    if let Some(item) = item {
+                        yield item;
                     }
                 }
                 drop(copies);
-                count = position;
+                cursor = RingCursor::at(position);
                 mark_from = None;
-                yield WatchItem::Mark(Position { run: ring.incarnation_tag, count });
+                yield WatchItem::Mark(Position { run: ring.incarnation_tag, count: position });
                 continue;
             }
-            match ring.next(&mut count, &open.1) {
+            match ring.next_to_read(&mut cursor, &open.1) {
                 Err(FellBehind) => return,
                 Ok(None) if mark_from.is_some() => {}
                 Ok(None) => open.changed().await,
                 Ok(Some(entry)) if !is_sent(&entry) => {}
                 Ok(Some(entry)) => {
-                    let Ok(event) = event_of(node, count, entry, None) else { return };
-                    if let Some(event) = event {
-                        mark_from = mark_from.or(marks.then_some(count));
-                        yield WatchItem::Event(event);
+                    let Ok(item) = item_of(node, cursor.position, entry, None) else { return };
+                    if let Some(item) = item {
+                        mark_from = mark_from.or(marks.then_some(cursor.position));
+                        yield item;
                     }
                 }
             }
@@ -382,36 +413,34 @@ fn watch_ring(
     Ok(items.boxed())
 }
 
-/// Keeps only the last change of each document, because all would show the same copy. Otherwise a reader that is slower
-/// than the writers would wait longer for each mark than for the one before.
-fn keep_last_changes(entries: &mut Vec<(u64, RingEntry)>) {
+/// Keeps only the first change of each document, because all would show the same copy. Otherwise a reader that is
+/// slower than the writers would wait longer for each mark than for the one before.
+fn keep_first_changes(entries: &mut Vec<(u64, RingEntry)>) {
     let mut seen = HashSet::new();
-    entries.reverse();
     entries.retain(|(_, entry)| matches!(entry, RingEntry::Conflict { .. }) || seen.insert(entry.name().to_owned()));
-    entries.reverse();
 }
 
-/// The event for the entry at position `count`. It shows a document as `copies` has it, or else as it is now.
-fn event_of(
+/// The item for an entry, with the position `count`. It shows a document as `copies` has it, or else as it is now.
+fn item_of(
     node: &DataNode,
     count: u64,
     entry: RingEntry,
     copies: Option<&PendingCopies>,
-) -> Result<Option<WatchEvent>, Broken> {
+) -> Result<Option<WatchItem>, Broken> {
     let position = Position { run: node.inner.ring.incarnation_tag, count };
     match entry {
         RingEntry::Document(name) => {
             let Ok(address) = Address::parse(&name) else { return Ok(None) };
             let document = match copies {
                 Some(copies) => copies.read(node, &name)?,
-                None => node.read(&address)?.document,
+                None => read_changed(node, &address)?,
             };
-            Ok(Some(WatchEvent::Change(Change { position, address, document })))
+            Ok(Some(WatchItem::Change(position, address, document)))
         }
         RingEntry::Conflict { note, ended } => {
             let (note, sources) = Arc::unwrap_or_clone(note);
-            let note = ConflictNote { position: position.to_string(), ..note };
-            Ok(Some(WatchEvent::Conflict { position, note, sources, ended }))
+            let note = Box::new(ConflictNote { position: position.to_string(), ..note });
+            Ok(Some(WatchItem::Conflict(position, note, sources, ended)))
         }
     }
 }

@@ -33,6 +33,11 @@ impl EventReceiver {
     pub async fn recv(&mut self) -> Option<Event> {
         self.receiver.recv().await.map(|(event, _)| event)
     }
+
+    /// The next event, if it has arrived already.
+    pub fn try_recv(&mut self) -> Option<Event> {
+        self.receiver.try_recv().ok().map(|(event, _)| event)
+    }
 }
 
 /// The error that an event cannot be queued, because the node has dropped the receiving end of the event channel.

@@ -168,10 +168,31 @@ async fn run_timer(inner: std::sync::Weak<Runtime>, mut wake_us: watch::Receiver
     }
 }
 
+/// One step of the replica takes this many messages of the consensus.
+const BALLOTS_AT_ONCE: usize = 64;
+
 /// Passes network events to the replica until the transport ends.
 pub(crate) async fn run_network(inner: Arc<Runtime>, mut events: net::EventReceiver, listener: impl NetworkListener) {
-    while let Some(event) = events.recv().await {
+    let mut following = None;
+    loop {
+        if following.is_none() {
+            following = events.recv().await;
+        }
+        let Some(event) = following.take() else { return };
         match event {
+            net::Event::Message { peer, link, bytes } if Message::is_ballot(&bytes) => {
+                let mut ballots = vec![Input::Message { peer, link, bytes }];
+                while ballots.len() < BALLOTS_AT_ONCE && following.is_none() {
+                    match events.try_recv() {
+                        Some(net::Event::Message { peer, link, bytes }) if Message::is_ballot(&bytes) => {
+                            ballots.push(Input::Message { peer, link, bytes });
+                        }
+                        Some(other) => following = Some(other),
+                        None => break,
+                    }
+                }
+                inner.handle_ballots(ballots);
+            }
             net::Event::LinkUp { peer, link, address, protocol } => {
                 tracing::debug!(peer = %peer.short(), address, protocol, "link up");
                 inner.handle_input(Input::LinkUp { peer, link, protocol });
@@ -201,6 +222,14 @@ pub(crate) async fn run_network(inner: Arc<Runtime>, mut events: net::EventRecei
 impl Runtime {
     pub fn handle_input(&self, input: Input) {
         let _ = self.with_replica_for(LockHolder::of_input(&input), |replica, now| replica.handle(input, now));
+    }
+
+    /// Handles messages of the consensus in one step, so that their votes share a sync.
+    fn handle_ballots(&self, ballots: Vec<Input>) {
+        let Some(holder) = ballots.first().map(LockHolder::of_input) else { return };
+        let _ = self.with_replica_for(holder, |replica, now| {
+            replica.write_together(now, |replica| ballots.into_iter().for_each(|input| replica.handle(input, now)));
+        });
     }
 
     /// Carries out one output. The replica is locked during the call, so this function must not block.

@@ -11,6 +11,8 @@ use folkmoot_core::engine::Replica;
 use folkmoot_system::process::Process;
 use parking_lot::Mutex;
 
+use super::trees::TreeBudget;
+
 /// Writers measure the memory at most this often. A measurement asks the kernel.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// A catch-up may always buffer this much, so that a node with a tiny budget still replicates.
@@ -26,6 +28,7 @@ fn default_budget(available_bytes: u64) -> u64 {
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     pub bytes: usize,
+    pub trees: TreeBudget,
     state_bytes: AtomicUsize,
     state_bytes_max: AtomicUsize,
     meter: Mutex<MemoryMeter>,
@@ -34,8 +37,10 @@ pub(crate) struct MemoryBudget {
 impl MemoryBudget {
     pub fn new(bytes: Option<u64>) -> Self {
         let bytes = bytes.or_else(|| folkmoot_system::memory::bytes_max().map(default_budget));
+        let bytes = bytes.and_then(|bytes| bytes.try_into().ok()).unwrap_or(usize::MAX);
         Self {
-            bytes: bytes.and_then(|bytes| bytes.try_into().ok()).unwrap_or(usize::MAX),
+            bytes,
+            trees: TreeBudget::new(bytes),
             state_bytes: AtomicUsize::new(0),
             state_bytes_max: AtomicUsize::new(usize::MAX),
             meter: Mutex::default(),
@@ -45,6 +50,11 @@ impl MemoryBudget {
     /// The limit for the buffer of a catch-up. A larger state would not fit into the budget anyway.
     pub fn staged_bytes_max(&self) -> usize {
         self.bytes.clamp(STAGED_BYTES_MIN, usize::MAX / 2)
+    }
+
+    /// The part of the budget that the state does not take.
+    pub fn bytes_beside_state(&self) -> usize {
+        self.bytes.saturating_sub(self.state_bytes.load(Relaxed))
     }
 
     pub fn before_step(&self, replica: &mut Replica) {
@@ -60,7 +70,9 @@ impl MemoryBudget {
         let mut meter = self.meter.lock();
         if meter.at.is_none_or(|at| at.elapsed() >= MEASURE_EVERY) {
             let state = self.state_bytes.load(Relaxed);
-            meter.record(state, Process::THIS.allocated_bytes().map_or(state, |bytes| bytes as usize));
+            let process = Process::THIS.allocated_bytes().map_or(state, |bytes| bytes as usize);
+            let process = meter.without_trees(state, process, self.trees.recent_bytes());
+            meter.record(state, process);
             self.state_bytes_max.store(state.saturating_add(self.bytes).saturating_sub(meter.used), Relaxed);
         }
         meter.used
@@ -82,9 +94,19 @@ struct MemoryMeter {
     peak_state: usize,
     /// The memory of the process when the state had that size.
     process_at_peak: usize,
+    /// The memory of the process beside the state and the trees, at the last measurement.
+    overhead: usize,
 }
 
 impl MemoryMeter {
+    /// Leaves out the memory of large trees, which is free again soon. Otherwise one large request would make the node
+    /// refuse the next ones. `trees` is an estimate, so it can only explain why the process has grown.
+    fn without_trees(&mut self, state: usize, process: usize, trees: usize) -> usize {
+        let process = process.saturating_sub(trees).max(process.min(state + self.overhead));
+        self.overhead = process.saturating_sub(state);
+        process
+    }
+
     fn record(&mut self, state: usize, process: usize) {
         if state >= self.peak_state {
             self.peak_state = state;
@@ -111,5 +133,13 @@ mod tests {
                 meter.used
             });
         assert_eq!(used, [130, 90, 90, 90, 80, 110, 100]);
+    }
+
+    #[test]
+    fn trees_do_not_count_and_do_not_hide_other_memory() {
+        let mut meter = MemoryMeter::default();
+        let steps = [(100, 130, 0), (110, 200, 90), (110, 250, 90), (110, 120, 90), (110, 200, 0)];
+        let used = steps.map(|(state, process, trees)| meter.without_trees(state, process, trees));
+        assert_eq!(used, [130, 140, 160, 120, 200]);
     }
 }

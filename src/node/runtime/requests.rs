@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use folkmoot_core::engine::paxos::lock::RequestId;
-use folkmoot_core::engine::paxos::{QuorumError, QuorumRequestId, QuorumResult};
+use folkmoot_core::engine::paxos::{QuorumError, QuorumRequest, QuorumRequestId, QuorumResult};
 use folkmoot_core::engine::timing::DurationHistogram;
 use folkmoot_core::engine::{Now, Replica};
 use parking_lot::Mutex;
@@ -28,6 +28,7 @@ const FIRST_LINKS_POLL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(crate) struct PendingQuorumRequests {
     waiting: Mutex<BTreeMap<QuorumRequestId, oneshot::Sender<QuorumResult>>>,
+    gathered: Mutex<Gathered>,
     /// Announces the id of a waiting request when that request gets its lock.
     pub lock_grants: broadcast::Sender<RequestId>,
     /// See [`PendingQuorumRequests::polling_permit_of`].
@@ -40,10 +41,19 @@ pub(crate) struct PendingQuorumRequests {
     pub stop_reason: OnceLock<String>,
 }
 
+/// What the next step of the replica asks of the voters. They store all of it with one sync.
+#[derive(Debug, Default)]
+struct Gathered {
+    requests: Vec<(String, QuorumRequest, oneshot::Sender<QuorumResult>)>,
+    /// The documents to prepare ahead.
+    upcoming: Vec<String>,
+}
+
 impl Default for PendingQuorumRequests {
     fn default() -> Self {
         Self {
             waiting: Mutex::default(),
+            gathered: Mutex::default(),
             lock_grants: broadcast::channel(PASSED_MAX).0,
             polling_permits: Mutex::default(),
             lock_waits: Mutex::default(),
@@ -71,6 +81,11 @@ impl PendingQuorumRequests {
         })
     }
 
+    /// Replaces the documents that [`Runtime::request_quorum_with_others`] prepares next.
+    pub fn prepare_with_next(&self, names: Vec<String>) {
+        self.gathered.lock().upcoming = names;
+    }
+
     pub fn lock_waits(&self) -> DurationHistogram {
         *self.lock_waits.lock()
     }
@@ -95,6 +110,36 @@ impl Runtime {
             self.quorum_requests.waiting.lock().insert(id, answer);
         });
         asked.map_err(|_| QuorumError::Broken)?;
+        self.outcome_of(outcome).await
+    }
+
+    /// Like [`Runtime::request_quorum`], but first lets the futures that are ready add their requests. A commit starts
+    /// with the first request of a step, so one that comes a moment later would wait for two syncs.
+    pub async fn request_quorum_with_others(&self, name: &str, request: QuorumRequest) -> QuorumResult {
+        self.wait_until_may_decide().await?;
+        let (answer, outcome) = oneshot::channel();
+        self.quorum_requests.gathered.lock().requests.push((name.to_owned(), request, answer));
+        tokio::task::yield_now().await;
+        let Gathered { mut requests, upcoming } = std::mem::take(&mut *self.quorum_requests.gathered.lock());
+        // A caller that has left long ago must not get a lease now.
+        requests.retain(|(.., answer)| !answer.is_closed());
+        if !requests.is_empty() {
+            let ask = |replica: &mut Replica, now| {
+                for (name, request, answer) in requests {
+                    let id = replica.propose(&name, request, now);
+                    self.quorum_requests.waiting.lock().insert(id, answer);
+                }
+                if !upcoming.is_empty() {
+                    replica.prepare_ahead(&upcoming, now);
+                }
+            };
+            let asked = self.with_replica(|replica, now| replica.write_together(now, |replica| ask(replica, now)));
+            asked.map_err(|_| QuorumError::Broken)?;
+        }
+        self.outcome_of(outcome).await
+    }
+
+    async fn outcome_of(&self, outcome: oneshot::Receiver<QuorumResult>) -> QuorumResult {
         tokio::select! {
             outcome = outcome => outcome.unwrap_or(Err(QuorumError::Unknown)),
             _ = self.supervisor.until_broken() => Err(QuorumError::Broken),

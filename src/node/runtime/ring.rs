@@ -1,7 +1,7 @@
 //! The change feed of a node: a ring buffer with the names of the most recently changed documents, and notes about
 //! conflicts. Watches and background tasks read it, each from its own position.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -12,6 +12,7 @@ use folkmoot_fleet::host::FellBehind;
 use parking_lot::Mutex;
 use tokio::sync::watch as signal;
 
+use super::recent::{RecentChanges, RingCursor};
 use super::sources::DataSources;
 use super::watchers::WatcherIndex;
 use crate::runtime::names::{is_idempotency_record, is_internal};
@@ -40,6 +41,18 @@ impl RingEntry {
         }
     }
 
+    fn concerns(&self, watcher: &Watcher) -> bool {
+        self.is_within(&watcher.prefix, watcher.interest)
+    }
+
+    fn is_within(&self, prefix: &str, wants: WatchInterest) -> bool {
+        if !self.matches(wants) || !self.name().starts_with(prefix) {
+            return false;
+        }
+        // Only a watch that names the collection sees an internal document.
+        prefix.contains('/') || !is_internal(self.name())
+    }
+
     fn matches(&self, wants: WatchInterest) -> bool {
         match self {
             RingEntry::Document(_) => wants != WatchInterest::Conflicts,
@@ -50,9 +63,6 @@ impl RingEntry {
     }
 }
 
-/// The content of the ring buffer of changes: the number of entries that were ever added, and the most recent entries.
-type RingContents = (u64, VecDeque<RingEntry>);
-
 /// A ring buffer of the node's most recent changes, numbered from 1, with the watches that wait for new ones. A watch
 /// can resume from its position as long as the buffer still has the entries after it.
 #[derive(Debug)]
@@ -60,7 +70,7 @@ pub(crate) struct ChangeRing {
     pub incarnation_tag: u32,
     /// The number of changes to keep, so that a watch can resume.
     pub len_max: usize,
-    entries: Mutex<RingContents>,
+    recent: Mutex<RecentChanges>,
     position_sender: signal::Sender<u64>,
     watchers: Mutex<WatcherIndex>,
     rule_changes: AtomicU64,
@@ -71,7 +81,7 @@ impl ChangeRing {
         Self {
             incarnation_tag,
             len_max,
-            entries: Mutex::default(),
+            recent: Mutex::new(RecentChanges::new(len_max)),
             position_sender: signal::channel(0).0,
             watchers: Mutex::default(),
             rule_changes: AtomicU64::new(0),
@@ -89,12 +99,15 @@ impl ChangeRing {
         let has_room = open.count < WATCHES_MAX;
         if has_room {
             open.insert(watcher.clone());
+            open.count += 1;
         }
         has_room
     }
 
     pub fn remove_watcher(&self, watcher: &Arc<Watcher>) {
-        self.watchers.lock().remove(watcher);
+        let mut open = self.watchers.lock();
+        open.remove(watcher);
+        open.count -= 1;
     }
 
     /// Wakes the filtered watches if a schema or a policy has changed.
@@ -116,14 +129,14 @@ impl ChangeRing {
     /// The replica is locked, and a catch-up can bring a million names. So a name costs a search only if somebody wants a
     /// part of its collection.
     pub fn push_documents(&self, changed: &[Arc<str>]) {
-        let mut entries = self.entries.lock();
+        let mut recent = self.recent.lock();
         let open = self.watchers.lock();
         // Only its first entry can wake a watch, so do not visit each watch for each entry.
         let mut seen = BTreeSet::new();
         let by_collection = changed.chunk_by(|a, b| collection_of(a) == collection_of(b));
         for names in by_collection.filter(|names| !is_idempotency_record(&names[0])) {
             let collection = collection_of(&names[0]);
-            let first = entries.0 + 1;
+            let first = recent.newest() + 1;
             let searched = if names.len() > 1 && open.has_watcher_within(collection) { names } else { &names[..1] };
             for (name, count) in searched.iter().zip(first..) {
                 open.visit(name, &mut seen, |watcher| {
@@ -133,83 +146,77 @@ impl ChangeRing {
                 });
             }
             for follower in open.followers.iter().filter_map(Weak::upgrade) {
-                if let Some(at) = follower.first_wanted(collection, names) {
+                if let Some(at) = follower.first_wanted(names) {
                     follower.watcher.on_entry(first + at as u64);
                 }
             }
-            let dropped = names.len().saturating_sub(self.len_max);
-            entries.0 += dropped as u64;
-            for name in &names[dropped..] {
-                self.push(&mut entries, RingEntry::Document(name.clone()));
-            }
+            recent.push_documents(names);
         }
-        self.position_sender.send_replace(entries.0);
+        self.position_sender.send_replace(recent.newest());
     }
 
     pub fn push_conflict(&self, conflict: &Conflict, sources: DataSources, ended: bool) {
         let entry = RingEntry::Conflict { note: Arc::new((conflict_note(conflict), sources)), ended };
-        let mut entries = self.entries.lock();
+        let mut recent = self.recent.lock();
         self.watchers.lock().visit(entry.name(), &mut BTreeSet::new(), |watcher| {
             if entry.matches(watcher.interest) {
-                watcher.on_entry(entries.0 + 1);
+                watcher.on_entry(recent.newest() + 1);
             }
         });
-        self.push(&mut entries, entry);
-        self.position_sender.send_replace(entries.0);
-    }
-
-    fn push(&self, entries: &mut RingContents, entry: RingEntry) {
-        // Remove first. A push to a full buffer would double its capacity.
-        if entries.1.len() == self.len_max {
-            entries.1.pop_front();
-        }
-        entries.1.push_back(entry);
-        entries.0 += 1;
+        recent.push(entry);
+        self.position_sender.send_replace(recent.newest());
     }
 
     /// Returns the next entry for a watch after position `count`. If there is none, the watch may sleep until it is
     /// woken. Returns an error if the ring has dropped an entry that the watch may need.
     pub fn next(&self, count: &mut u64, watcher: &Watcher) -> Result<Option<RingEntry>, FellBehind> {
-        let entries = self.entries.lock();
-        *count = watcher.skip_irrelevant(*count, entries.0);
-        let entry = find(&entries, count, &watcher.prefix, watcher.interest)?;
+        let recent = self.recent.lock();
+        *count = watcher.skip_irrelevant(*count, recent.newest());
+        let entry = recent.next(count, |entry| entry.concerns(watcher))?;
         if entry.is_none() {
             watcher.mark_asleep();
         }
         Ok(entry)
     }
 
-    /// Returns all entries for a watch after position `count`, each with its position. The watch keeps its place.
+    /// Like [`ChangeRing::next`], for a watch that reads each document that it gets. Leaves out the changes that such
+    /// a read has shown already.
+    pub fn next_to_read(&self, cursor: &mut RingCursor, watcher: &Watcher) -> Result<Option<RingEntry>, FellBehind> {
+        let recent = self.recent.lock();
+        cursor.position = watcher.skip_irrelevant(cursor.position, recent.newest());
+        let entry = recent.next_to_read(cursor, |entry| entry.concerns(watcher))?;
+        if entry.is_none() {
+            watcher.mark_asleep();
+        }
+        Ok(entry)
+    }
+
+    /// Returns the entries for a watch after position `count`, each with its position. Leaves out most repeated changes
+    /// of a document. The watch keeps its place.
     pub fn pending(&self, count: u64, watcher: &Watcher) -> Result<Vec<(u64, RingEntry)>, FellBehind> {
-        let entries = self.entries.lock();
-        let mut count = watcher.skip_irrelevant(count, entries.0);
+        let recent = self.recent.lock();
+        let mut cursor = RingCursor::at(watcher.skip_irrelevant(count, recent.newest()));
         let mut pending = Vec::new();
-        while let Some(entry) = find(&entries, &mut count, &watcher.prefix, watcher.interest)? {
-            pending.push((count, entry));
+        while let Some(entry) = recent.next_to_read(&mut cursor, |entry| entry.concerns(watcher))? {
+            pending.push((cursor.position, entry));
         }
         Ok(pending)
     }
 
     /// Returns the name of the next changed document after position `count` that starts with `prefix`.
     pub fn next_document(&self, count: &mut u64, prefix: &str) -> Result<Option<Arc<str>>, FellBehind> {
-        find(&self.entries.lock(), count, prefix, WatchInterest::Documents).map(document_of)
+        self.recent.lock().next(count, |entry| entry.is_within(prefix, WatchInterest::Documents)).map(document_of)
+    }
+
+    /// False if the document with this name is the same as at `position`. Now and then it is true without a change.
+    pub fn may_have_changed(&self, name: &str, position: u64) -> bool {
+        self.recent.lock().may_have_changed(name, position)
     }
 
     /// Only the documents that `is_wanted` accepts wake the follower. It runs inside each write, so it must be cheap.
     pub fn add_follower(&self, is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static) -> Arc<RingFollower> {
-        self.add_follower_within("", is_wanted)
-    }
-
-    /// `is_wanted` accepts only names that start with `prefix`.
-    fn add_follower_within(
-        &self,
-        prefix: &str,
-        is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
-    ) -> Arc<RingFollower> {
-        let follower = Arc::new(RingFollower {
-            watcher: Watcher::new(prefix, WatchInterest::Documents),
-            is_wanted: Box::new(is_wanted),
-        });
+        let watcher = Watcher::new("", WatchInterest::Documents);
+        let follower = Arc::new(RingFollower { watcher, is_wanted: Box::new(is_wanted) });
         let mut open = self.watchers.lock();
         open.followers.retain(|other| other.strong_count() > 0);
         open.followers.push(Arc::downgrade(&follower));
@@ -219,33 +226,31 @@ impl ChangeRing {
     /// Returns the newest position, and the follower's documents that changed after `since`, the position from its last
     /// call. Returns no set if `since` is `None`, or if the ring has dropped a change that the follower needs.
     pub fn documents_since(&self, since: Option<u64>, follower: &RingFollower) -> (u64, Option<BTreeSet<Arc<str>>>) {
-        let entries = self.entries.lock();
+        let recent = self.recent.lock();
         let RingFollower { watcher, is_wanted } = follower;
-        let count = entries.0;
-        let mut names = Vec::new();
+        let count = recent.newest();
         let since = since.map(|since| watcher.skip_irrelevant(since, count));
         watcher.mark_asleep();
-        let Some(start) = since.and_then(|since| entries.1.len().checked_sub((count - since) as usize)) else {
-            return (count, None);
-        };
-        for entry in entries.1.range(start..) {
+        let Some(Ok(entries)) = since.map(|since| recent.after(since)) else { return (count, None) };
+        let mut names = Vec::new();
+        for entry in entries {
             if let RingEntry::Document(name) = entry
                 && is_wanted(name)
             {
                 names.push(name.clone());
             }
         }
-        drop(entries);
+        drop(recent);
         (count, Some(names.into_iter().collect()))
     }
 
     /// Waits until a document whose name starts with `prefix` has changed after `position`. Returns at once if the ring has
-    /// dropped that position. Other changes do not wake the caller.
-    pub async fn wait_for_change_after(&self, position: u64, prefix: &str) {
-        let owned = prefix.to_owned();
-        let follower = self.add_follower_within(prefix, move |name| name.starts_with(&owned));
-        if self.documents_since(Some(position), &follower).1.is_some_and(|names| names.is_empty()) {
-            follower.changed().await;
+    /// dropped that position. Other changes do not wake the caller, and cost no more for thousands of such waits.
+    pub async fn wait_for_change_after(&self, mut position: u64, prefix: &str) {
+        let waiter = Waiter { ring: self, watcher: Arc::new(Watcher::new(prefix, WatchInterest::Documents)) };
+        self.watchers.lock().insert(waiter.watcher.clone());
+        if matches!(self.next(&mut position, &waiter.watcher), Ok(None)) {
+            waiter.watcher.wake.notified().await;
         }
     }
 
@@ -260,31 +265,21 @@ impl ChangeRing {
     }
 
     pub fn bounds(&self) -> (u64, u64) {
-        let entries = self.entries.lock();
-        (entries.0 - entries.1.len() as u64, entries.0)
+        let recent = self.recent.lock();
+        (recent.oldest(), recent.newest())
     }
 }
 
-/// Moves `count` to the next wanted entry whose document starts with `prefix`, or else to the end.
-fn find(
-    entries: &RingContents,
-    count: &mut u64,
-    prefix: &str,
-    wants: WatchInterest,
-) -> Result<Option<RingEntry>, FellBehind> {
-    let oldest = entries.0 - entries.1.len() as u64;
-    if *count < oldest {
-        return Err(FellBehind);
+/// Keeps a watcher in the index during one wait. It does not count as a watch.
+struct Waiter<'r> {
+    ring: &'r ChangeRing,
+    watcher: Arc<Watcher>,
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.ring.watchers.lock().remove(&self.watcher);
     }
-    for entry in entries.1.iter().skip((*count - oldest) as usize) {
-        *count += 1;
-        // Only a watch that names the collection sees an internal document.
-        let is_hidden = || !prefix.contains('/') && is_internal(entry.name());
-        if entry.matches(wants) && entry.name().starts_with(prefix) && !is_hidden() {
-            return Ok(Some(entry.clone()));
-        }
-    }
-    Ok(None)
 }
 
 pub(crate) fn document_of(entry: Option<RingEntry>) -> Option<Arc<str>> {
@@ -339,15 +334,12 @@ mod tests {
             ring.add_watcher(watcher);
             watcher.mark_asleep();
         }
-        let followers = prefixes.map(|prefix| ring.add_follower_within(prefix, move |name| name.starts_with(prefix)));
-        followers.iter().for_each(|follower| follower.watcher.mark_asleep());
         ring.push_documents(&Vec::from_iter((0..2 * LEN_MAX).map(|n| Arc::from(format!("vms/{n:04}")))));
         let next = |watcher: &Watcher| ring.next(&mut 0, watcher).map(document_of);
         let last = Ok(Some(Arc::from("vms/2047")));
         let expected =
             [Err(FellBehind), Err(FellBehind), Err(FellBehind), Err(FellBehind), last, Ok(None), Ok(None), Ok(None)];
         assert_eq!(watchers.map(|watcher| next(&watcher)), expected);
-        assert_eq!(followers.map(|follower| next(&follower.watcher)), expected);
     }
 
     #[test]
@@ -355,7 +347,6 @@ mod tests {
         let ring = ChangeRing::new(1, LEN_MAX);
         let names: Vec<Arc<str>> = (0..LEN_MAX + 10).map(|n| format!("vms/{n}").into()).collect();
         ring.push_documents(&names);
-        assert!(ring.entries.lock().1.capacity() < 2 * LEN_MAX);
         let mut lost = 9;
         let mut kept = 10;
         let next = |count: &mut u64, prefix: &str, all: bool| {

@@ -29,18 +29,28 @@ pub(crate) struct Watcher {
     pub prefix: String,
     pub interest: WatchInterest,
     pub wake: Notify,
+    /// Only a change of a name with one of these prefixes wakes the watch. Usually this is just `prefix`.
+    wake_prefixes: Vec<String>,
     /// The watch needs no unread entry up to this count. So the ring can drop these entries while the watch sleeps.
     quiet_until: AtomicU64,
 }
 
 impl Watcher {
     pub fn new(prefix: &str, interest: WatchInterest) -> Self {
-        Self { prefix: prefix.to_owned(), interest, wake: Notify::new(), quiet_until: AtomicU64::new(0) }
+        Self::woken_by(vec![prefix.to_owned()], prefix, interest)
+    }
+
+    /// A watcher that sleeps through all changes under `prefix` that have none of the `wake_prefixes`. If there are
+    /// none at all, somebody else must wake it, and it skips no entry.
+    pub fn woken_by(wake_prefixes: Vec<String>, prefix: &str, interest: WatchInterest) -> Self {
+        Self { prefix: prefix.to_owned(), interest, wake: Notify::new(), wake_prefixes, quiet_until: AtomicU64::new(0) }
     }
 
     /// Call this when the watch has read the whole ring.
     pub fn mark_asleep(&self) {
-        self.quiet_until.store(ASLEEP, Ordering::Relaxed);
+        if !self.wake_prefixes.is_empty() {
+            self.quiet_until.store(ASLEEP, Ordering::Relaxed);
+        }
     }
 
     /// Call this for each new entry that concerns the watch.
@@ -69,11 +79,9 @@ impl RingFollower {
         self.watcher.wake.notified().await;
     }
 
-    /// The place of the first wanted name. All names are of this collection.
-    pub(super) fn first_wanted(&self, collection: &str, names: &[Arc<str>]) -> Option<usize> {
-        let prefix = &self.watcher.prefix;
-        let may_want = collection.starts_with(prefix) || prefix.starts_with(collection);
-        may_want.then(|| names.iter().position(|name| (self.is_wanted)(name)))?
+    /// The place of the first wanted name.
+    pub(super) fn first_wanted(&self, names: &[Arc<str>]) -> Option<usize> {
+        names.iter().position(|name| (self.is_wanted)(name))
     }
 }
 
@@ -83,31 +91,41 @@ impl fmt::Debug for RingFollower {
     }
 }
 
+/// Watchers by their addresses, so that one of thousands can leave without a search.
+type WatcherSet = BTreeMap<usize, Arc<Watcher>>;
+
 #[derive(Debug, Default)]
 pub(crate) struct WatcherIndex {
     pub followers: Vec<Weak<RingFollower>>,
-    by_prefix: BTreeMap<Vec<u8>, Vec<Arc<Watcher>>>,
+    all: WatcherSet,
+    by_prefix: BTreeMap<Vec<u8>, WatcherSet>,
+    /// The watchers that count against the limit of watches.
     pub count: usize,
 }
 
 impl WatcherIndex {
     pub fn insert(&mut self, watcher: Arc<Watcher>) {
-        self.by_prefix.entry(watcher.prefix.clone().into_bytes()).or_default().push(watcher);
-        self.count += 1;
+        let key = Arc::as_ptr(&watcher).addr();
+        for prefix in &watcher.wake_prefixes {
+            self.by_prefix.entry(prefix.clone().into_bytes()).or_default().insert(key, watcher.clone());
+        }
+        self.all.insert(key, watcher);
     }
 
     pub fn remove(&mut self, watcher: &Arc<Watcher>) {
-        let prefix = watcher.prefix.as_bytes();
-        let Some(same) = self.by_prefix.get_mut(prefix) else { return };
-        same.retain(|other| !Arc::ptr_eq(other, watcher));
-        if same.is_empty() {
-            self.by_prefix.remove(prefix);
+        let key = Arc::as_ptr(watcher).addr();
+        for prefix in &watcher.wake_prefixes {
+            let Some(same) = self.by_prefix.get_mut(prefix.as_bytes()) else { continue };
+            same.remove(&key);
+            if same.is_empty() {
+                self.by_prefix.remove(prefix.as_bytes());
+            }
         }
-        self.count -= 1;
+        self.all.remove(&key);
     }
 
     pub fn all(&self) -> impl Iterator<Item = &Arc<Watcher>> {
-        self.by_prefix.values().flatten()
+        self.all.values()
     }
 
     /// True if a watcher wants only some documents of this collection.
@@ -130,7 +148,7 @@ impl WatcherIndex {
                 continue;
             }
             if seen.insert(key.as_slice()) {
-                for watcher in watchers {
+                for watcher in watchers.values() {
                     visit(watcher);
                 }
             }

@@ -29,6 +29,7 @@ use crate::http::permission::{Permission, Subject};
 use crate::http::permits::RequestPermit;
 use crate::http::problem::{Kind, Problem};
 use crate::http::serve::Api;
+use crate::http::trees::COPIES_MAX;
 use crate::http::via::Channel;
 use crate::resources::instances::{changed, check_instance, check_reader, check_registration, started, visible};
 
@@ -113,6 +114,7 @@ async fn serve(
         return call.read(read).await;
     }
     let body = body::receive(&parts.headers, body, BODY, &api.pools.bodies).await?;
+    let body = body.with_room(&api.node, COPIES_MAX).await?;
     call.turn.enter(&api.pools.work).await?;
     call.caller.check_current(&api.node)?;
     let instances = api.node.instances();

@@ -7,6 +7,8 @@ use axum::body::{Body, BodyDataStream};
 use axum::http::{HeaderMap, header};
 use folkmoot_core::crdt::value::LEVELS_MAX;
 use folkmoot_core::document::json;
+use folkmoot_node::Node;
+use folkmoot_node::runtime::trees::BodyShare;
 use futures::StreamExt;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -15,6 +17,7 @@ use super::connection::BYTES_PER_S_MIN;
 use super::depth::{LINE_DEPTH_MAX, check_depth};
 use super::openapi::Shape;
 use super::problem::{Kind, Problem};
+use super::trees;
 
 /// The maximum size of a body, unless the body consists of JSON lines.
 pub(crate) const BODY_BYTES_MAX: usize = 8 << 20;
@@ -23,8 +26,8 @@ pub(crate) const LINES_BYTES_MAX: usize = 48 << 20;
 pub(crate) const JSON: &str = "application/json";
 /// The media type for one JSON value on each line.
 pub(crate) const JSON_LINES: &str = "application/x-ndjson";
-/// The maximum total size of all bodies in memory. It is enough for six JSON bodies of the largest size. Parsed JSON
-/// takes several times the memory of its text, so many large requests at once would fill the memory.
+/// The maximum total size of all bodies in memory. It is enough for six JSON bodies of the largest size. Their parsed
+/// JSON has [a budget of its own](super::trees).
 pub(crate) const BODIES_BYTES_MAX: usize = LINES_BYTES_MAX;
 /// A body up to this size needs no permit, so that small requests get through while large ones are slow.
 const SMALL_BODY_BYTES: usize = 16 << 10;
@@ -45,12 +48,22 @@ pub(crate) struct Received {
     pub media: &'static str,
     bytes: Vec<u8>,
     _permit: Taken,
+    tree: Option<BodyShare>,
 }
 
 impl Received {
     /// A part of a body that is already in memory.
     pub fn of_part(media: &'static str, bytes: &[u8]) -> Self {
-        Self { media, bytes: bytes.to_vec(), _permit: Taken::default() }
+        Self { media, bytes: bytes.to_vec(), _permit: Taken::default(), tree: None }
+    }
+
+    /// Waits until the node has memory for parsing the whole body, and keeps it until the body is dropped.
+    pub async fn with_room(self, node: &Node, copies: usize) -> Result<Self, Problem> {
+        Ok(Self { tree: trees::reserve(node, &self.bytes, copies).await?, ..self })
+    }
+
+    pub fn has_share(&self) -> bool {
+        self.tree.is_some()
     }
 
     pub fn bytes(&self) -> &[u8] {
@@ -74,18 +87,10 @@ impl Received {
         self.json()
     }
 
-    /// Reads each line as JSON. Skips empty lines.
-    pub fn json_lines<T: DeserializeOwned>(&self) -> Result<Vec<T>, Problem> {
-        let mut lines = Vec::new();
-        for (at, line) in
-            self.bytes.split(|byte| *byte == b'\n').enumerate().filter(|(_, line)| !line.trim_ascii().is_empty())
-        {
-            let refuse =
-                |cause: String| Problem::new(Kind::BadJson, format!("line {}: {cause}", at + 1)).with("line", at + 1);
-            check_depth(line, LINE_DEPTH_MAX).map_err(refuse)?;
-            lines.push(json::parse(line).map_err(|error| refuse(error.to_string()))?);
-        }
-        Ok(lines)
+    /// The lines that are not empty.
+    pub fn lines(&self) -> impl Iterator<Item = Line<'_>> {
+        let lines = self.bytes.split(|byte| *byte == b'\n').zip(1..).map(|(text, number)| Line { text, number });
+        lines.filter(|line| !line.text.trim_ascii().is_empty())
     }
 
     /// Reads a JSON body. An empty body is valid, too, because all members of the type are optional.
@@ -101,6 +106,23 @@ impl Received {
             let line = 1 + self.bytes[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count();
             Problem::new(Kind::BadJson, format!("the body is not UTF-8 at line {line}")).with("line", line)
         })
+    }
+}
+
+/// One line of a body that consists of JSON lines.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Line<'a> {
+    pub text: &'a [u8],
+    number: usize,
+}
+
+impl Line<'_> {
+    pub fn json<T: DeserializeOwned>(self) -> Result<T, Problem> {
+        let Self { text, number } = self;
+        let refuse =
+            |cause: String| Problem::new(Kind::BadJson, format!("line {number}: {cause}")).with("line", number);
+        check_depth(text, LINE_DEPTH_MAX).map_err(refuse)?;
+        json::parse(text).map_err(|error| refuse(error.to_string()))
     }
 }
 
@@ -131,7 +153,7 @@ pub(crate) async fn receive(
     if bytes.starts_with(json::BOM.as_bytes()) {
         bytes.drain(..json::BOM.len());
     }
-    Ok(Received { media, bytes, _permit: permit })
+    Ok(Received { media, bytes, _permit: permit, tree: None })
 }
 
 /// The memory that the bodies of all requests share.

@@ -34,7 +34,7 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
 /// The slowest client that the server waits for. This is half of a link with 128 kbit/s.
 pub(crate) const BYTES_PER_S_MIN: u64 = 8 << 10;
 /// The maximum size of a request head. It covers the limits for the URL and the headers in `gate.rs`, plus separators.
-const HEAD_BYTES_MAX: usize = 48 << 10;
+const HEAD_BYTES_MAX: usize = 96 << 10;
 /// Most requests have at most this size.
 const FIRST_READ_BYTES: usize = 1 << 10;
 

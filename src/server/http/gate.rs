@@ -11,6 +11,7 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, Method};
 use axum::response::Response;
 use folkmoot_contract::WARNING_HEADER;
+use folkmoot_core::query::FILTER_BYTES_MAX;
 use folkmoot_node::SessionToken;
 use futures::{FutureExt, TryFutureExt};
 
@@ -27,8 +28,8 @@ use super::via::Channel;
 use crate::dashboard;
 use crate::dashboard::File;
 
-/// An id has at most 512 bytes. Percent-encoding can triple this size. The rest of the limit is for parameters.
-const URL_BYTES_MAX: usize = 8 << 10;
+/// Percent-encoding can triple the size of a filter. The rest of the limit is for an id and the other parameters.
+const URL_BYTES_MAX: usize = 3 * FILTER_BYTES_MAX + (8 << 10);
 const HEADERS_BYTES_MAX: usize = 32 << 10;
 const BUG: &str = "the request failed because of a bug in this node. A write may have been applied. Please report it \
                    with this node's log";
@@ -92,7 +93,9 @@ pub(crate) fn identify(api: &Api, channel: Channel, request: &Request) -> Result
 pub(crate) fn admit(api: &Api, channel: Channel, request: &Request) -> Result<(), Problem> {
     let url_bytes = request.uri().path().len() + request.uri().query().map_or(0, str::len);
     if url_bytes > URL_BYTES_MAX {
-        let detail = format!("the URL is longer than {URL_BYTES_MAX} bytes: an id can have at most 512");
+        let detail = format!(
+            "the URL is longer than {URL_BYTES_MAX} bytes: an id can have at most 512, and a filter {FILTER_BYTES_MAX}"
+        );
         return Err(Problem::new(Kind::UrlTooLong, detail));
     }
     let headers_bytes: usize = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
@@ -200,7 +203,7 @@ mod tests {
     #[tokio::test]
     async fn a_head_that_is_too_large_is_refused() {
         let server = Server::start().await;
-        server.get(&format!("/v1/docs/vms?prefix={}", "x".repeat(9_000))).await.problem("url-too-long");
+        server.get(&format!("/v1/docs/vms?prefix={}", "x".repeat(URL_BYTES_MAX))).await.problem("url-too-long");
         let long = "y".repeat(40_000);
         server.ask("GET", "/healthz", &[("x-long", &long)], b"").await.problem("headers-too-large");
     }

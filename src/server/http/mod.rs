@@ -22,6 +22,7 @@ pub(crate) mod serve;
 pub(crate) mod shortcut;
 pub(crate) mod stream;
 pub(crate) mod tls;
+pub(crate) mod trees;
 pub(crate) mod unix;
 pub(crate) mod urls;
 pub(crate) mod via;

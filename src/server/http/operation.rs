@@ -17,6 +17,7 @@ use folkmoot_contract::{Durability, LOCK_HEADER, ParseError, Role, UNDER_LOCK, W
 use folkmoot_core::document::Address;
 use folkmoot_node::data::read::satisfies;
 use folkmoot_node::data::requester::Requester;
+use folkmoot_node::data::verbatim::Verbatim;
 use folkmoot_node::data::write::RequestLocks;
 use folkmoot_node::handle::{with_requester, with_session};
 use folkmoot_node::runtime::deadline::lazy_timeout;
@@ -32,12 +33,14 @@ use super::caller::{Caller, is_forwarded};
 use super::idempotency::{self, KeyUse};
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::{Permission, Subject};
-use super::permits::{RequestLimits, RequestPermit, SMALL_ANSWER_BYTES, Share, is_small_write, writes_documents};
+use super::permits::{
+    DOCUMENT_ROUTE, RequestLimits, RequestPermit, SMALL_ANSWER_BYTES, Share, is_small_write, writes_documents,
+};
 use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_LOCKED_WRITES, OF_WRITES, Problem, bad_clock};
 use super::query::{Parameter, Params, Takes};
 use super::serve::Api;
-use super::wire;
-use crate::resources::docs::DURABILITY;
+use super::{trees, wire};
+use crate::resources::docs::{DIFF, DURABILITY};
 use crate::resources::health;
 
 /// The header with the clock of a session, in requests and answers.
@@ -45,8 +48,6 @@ pub(crate) const CLOCK: HeaderName = HeaderName::from_static("folkmoot-clock");
 /// Says what the clock of an answer no longer covers.
 const CLOCK_DROPPED: HeaderName = HeaderName::from_static("folkmoot-clock-dropped");
 const CLOCK_BYTES_MAX: usize = 8 << 10;
-/// The receipt of a write and a small document fit into this size.
-const USUAL_ANSWER_BYTES: usize = 512;
 const WAIT_MS_DEFAULT: u64 = 2_000;
 /// A request waits this long at a node that has no data yet. That is enough for an ordinary join, and the refusal still
 /// comes before a client gives up on the answer and must doubt whether its write was applied.
@@ -96,6 +97,8 @@ pub(crate) struct Operation {
     is_urgent: bool,
     /// True if the request's writes are fenced and confirmed under the locks that it names.
     pub honours_locks: bool,
+    /// True if the handler never parses a body of JSON lines at once, and reserves the memory for each part itself.
+    parses_by_line: bool,
     time_max: Duration,
     problems: Vec<Kind>,
     pub key_use: KeyUse,
@@ -148,6 +151,7 @@ impl Operations {
             hands_over: false,
             is_urgent: false,
             honours_locks: false,
+            parses_by_line: false,
             time_max: REQUEST_TIME_MAX,
             problems: Vec::new(),
             handler,
@@ -225,6 +229,11 @@ impl Operation {
 
     pub fn gives_as(&mut self, media: &'static str, shape: Shape) -> &mut Self {
         self.gives = (media, shape);
+        self
+    }
+
+    pub fn parses_by_line(&mut self) -> &mut Self {
+        self.parses_by_line = true;
         self
     }
 
@@ -599,6 +608,13 @@ impl Operation {
             [] => None,
             accepts => Some(body::receive(&parts.headers, body, accepts, &api.pools.bodies).await?),
         };
+        // The request of a tool comes from the body of an MCP request, whose share it must not wait for.
+        let body = match body {
+            Some(body) if !turn.is_of_tool && (body.media == JSON || !self.parses_by_line) => {
+                Some(body.with_room(&api.node, self.copies_of_body(&params, &parts.headers)).await?)
+            }
+            body => body,
+        };
         let durability = params.durability(&DURABILITY);
         check_replicas(&api.node, durability)?;
         // A decision has its own token.
@@ -657,6 +673,13 @@ impl Operation {
         })
     }
 
+    /// How many trees of the size of its body a request can have at once.
+    fn copies_of_body(&self, params: &Params, headers: &HeaderMap) -> usize {
+        let is_put = self.method == Method::PUT && self.path == DOCUMENT_ROUTE;
+        let compares = params.flag(&DIFF) || headers.contains_key(header::IF_MATCH);
+        if is_put && !compares { trees::COPIES_OF_PUT } else { trees::COPIES_MAX }
+    }
+
     /// Reserves memory for a large answer until the client has read it. Health checks and answers to writes are sent
     /// even if no memory is left.
     fn held(&self, mut response: Response, pools: &RequestLimits) -> Result<Response, Problem> {
@@ -702,12 +725,13 @@ pub(crate) fn answer(clock: &SessionToken, body: &impl Serialize) -> Raw {
 
 /// Like [`answer`], for a body that contains the clock. `body` gets its text.
 pub(crate) fn answer_with_clock<T: Serialize>(clock: &SessionToken, body: impl FnOnce(&str) -> T) -> Raw {
+    answer_with_json(clock, |clock| Verbatim::default().to_json(&body(clock)))
+}
+
+/// Like [`answer_with_clock`], for a caller that serializes the body itself.
+pub(crate) fn answer_with_json(clock: &SessionToken, json: impl FnOnce(&str) -> Vec<u8>) -> Raw {
     let clock_text = clock.to_string();
-    let mut text = Vec::with_capacity(USUAL_ANSWER_BYTES);
-    if serde_json::to_writer(&mut text, &body(&clock_text)).is_err() {
-        text.clear();
-    }
-    let mut response = Response::new(Body::from(text));
+    let mut response = Response::new(Body::from(json(&clock_text)));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     insert_clock(response.headers_mut(), clock, &clock_text);
     Raw(response)

@@ -35,6 +35,8 @@ const SOCKETS_MIN: usize = 16;
 const OWN_DESCRIPTORS_MIN: usize = 1_024;
 /// The maximum total size of the answers that are being sent. It is enough for four pages of the maximum size.
 const ANSWERS_BYTES_MAX: usize = 64 << 20;
+/// Even the smallest node has this much for its bodies, and for its answers.
+const POOL_BYTES_MIN: usize = 16 << 20;
 /// An answer up to this size needs no permit. So slow readers of large answers cannot block small answers.
 pub(crate) const SMALL_ANSWER_BYTES: usize = 64 << 10;
 /// A write is small if its body has at most this size.
@@ -116,6 +118,18 @@ impl RequestLimits {
         let connections = spare.min(CONNECTIONS_MAX);
         let sockets = (descriptors - connections).saturating_sub((descriptors / 4).max(OWN_DESCRIPTORS_MIN));
         Self { sockets: sockets.clamp(SOCKETS_MIN, SOCKETS_MAX), ..Self::of(connections) }
+    }
+
+    /// On a node with a small memory budget, the bodies and the answers each get only an eighth of it.
+    pub fn within_memory(self, budget_bytes: usize) -> Self {
+        let part = (budget_bytes / 8).max(POOL_BYTES_MIN);
+        let answers = (self.connections / 16).max(1);
+        Self {
+            bodies: BodyBudget::new(part.min(BODIES_BYTES_MAX)),
+            answers: AnswerBudget::new(part.min(ANSWERS_BYTES_MAX), answers),
+            events: AnswerBudget::new(part.min(ANSWERS_BYTES_MAX) / 2, answers),
+            ..self
+        }
     }
 
     /// Returns the limits of Consul's API. It gets up to half of the file descriptors of the WebSockets.
@@ -263,7 +277,7 @@ pub(crate) struct RequestPermit {
     /// The connection on which the client waits for its answer.
     client: Arc<Activity>,
     /// The request of an MCP tool must not change the state of the connection, which belongs to the MCP request.
-    is_of_tool: bool,
+    pub is_of_tool: bool,
     /// The id of the request's token.
     token: Option<String>,
     permit: Mutex<Option<Permit>>,

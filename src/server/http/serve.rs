@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use folkmoot_node::Node;
+use folkmoot_node::data::request_size::memory_budget;
 use folkmoot_node::monitoring::alerts::attach_api_metrics;
 use folkmoot_node::monitoring::alerts::limits::{Limit, register_api_limits};
 use folkmoot_node::runtime::metrics::Metrics;
@@ -161,7 +162,8 @@ pub fn serve<L: Into<Listeners>, S: Future<Output = ()> + Send + 'static>(
     options: Options,
     shutdown: S,
 ) -> impl Future<Output = io::Result<()>> + Send + use<L, S> {
-    serve_within(node, listeners.into(), options, RequestLimits::of_this_process(), shutdown)
+    let pools = RequestLimits::of_this_process().within_memory(memory_budget(node.data()));
+    serve_within(node, listeners.into(), options, pools, shutdown)
 }
 
 /// Prepares the API before the future runs, because a client may need the secret of the port for its first request.

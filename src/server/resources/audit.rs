@@ -83,6 +83,7 @@ pub(crate) fn operations(api: &mut Operations) {
              contradicts it.",
         )
         .accepts(&[(JSON_LINES, TEXT)])
+        .parses_by_line()
         .problems(&[Kind::BadAudit, Kind::AuditTampered, Kind::AuditHeld]);
 }
 

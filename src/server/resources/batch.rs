@@ -1,7 +1,9 @@
 //! `POST /v1/batch`: writes several documents, all or none.
 
-use folkmoot_contract::{Batch, Role};
+use folkmoot_contract::{Batch, Indexed, Role, WRITES_MAX};
+use folkmoot_core::document::Address;
 use folkmoot_node::{DocumentWrite, Receipt, WriteError};
+use serde::Deserialize;
 
 use super::docs::{DIFF, DURABILITY, UPSERT};
 use crate::http::body::Received;
@@ -10,6 +12,7 @@ use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::Params;
+use crate::http::trees::LongLists;
 use crate::http::wire;
 
 pub(crate) fn operations(api: &mut Operations) {
@@ -34,11 +37,36 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 async fn write(req: ApiRequest) -> HandlerResult<Receipt> {
+    check_lists(&req)?;
     let writes = writes_of(req.received()?, &req.params, &req.caller)?;
     req.node
         .write(writes, req.durability())
         .await
         .map_err(|error| error.downcast().map_or_else(Problem::from, problem_of))
+}
+
+/// What [`check_lists`] reads of a batch.
+#[derive(Default, Deserialize)]
+struct BatchOutline {
+    writes: Indexed<WriteOutline, WRITES_MAX>,
+}
+
+#[derive(Default, Deserialize)]
+struct WriteOutline {
+    collection: String,
+    id: String,
+    fields: Option<LongLists>,
+}
+
+fn check_lists(req: &ApiRequest) -> HandlerResult<()> {
+    let BatchOutline { writes } = LongLists::outline(req.received()?.bytes());
+    for (index, WriteOutline { collection, id, fields }) in writes.0.into_iter().enumerate() {
+        if let (Some(lists), Ok(address)) = (fields.filter(|lists| !lists.is_empty()), Address::new(&collection, &id)) {
+            req.caller.check_document(address.as_str()).map_err(|problem| problem.at(index))?;
+            lists.check(&req.node, index, &address).map_err(problem_of)?;
+        }
+    }
+    Ok(())
 }
 
 /// Reads a batch, and checks that the caller may write each of its documents.

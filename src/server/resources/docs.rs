@@ -6,13 +6,15 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use folkmoot_contract::{Coverage, Document, Durability, Findings, Indexed, Listing, Op, PATCH_OPS_MAX, Role};
+use folkmoot_core::conflict::detector::id_of;
 use folkmoot_core::document::address::{ID_BYTES_MAX, check_collection};
 use folkmoot_core::document::{Address, Indivisible};
-use folkmoot_node::data::read::{list_with_byte_limit, read_with};
+use folkmoot_node::data::find::Found;
+use folkmoot_node::data::read::{list_as_json, read_for_json};
+use folkmoot_node::data::verbatim::Verbatim;
 use folkmoot_node::data::write::decided_receipt;
-use folkmoot_node::{
-    Decision, DocumentWrite, IfMatch, Missing, Read, Receipt, ResolvedDocument, SessionToken, WriteBody,
-};
+use folkmoot_node::runtime::trees::{is_always_small, tree_bytes_of_text};
+use folkmoot_node::{Decision, DocumentWrite, IfMatch, Missing, Read, Receipt, WriteBody};
 use json_patch::PatchOperation;
 use serde_json::{Map, Value};
 
@@ -20,11 +22,12 @@ use super::find;
 use super::history::{self, AT, OF_THE_PAST};
 use crate::http::body::{JSON, Received};
 use crate::http::condition::quoted;
-use crate::http::operation::{ApiRequest, CONSISTENCY, HandlerResult, Operations, Raw, answer, answer_with_clock};
+use crate::http::operation::{ApiRequest, CONSISTENCY, HandlerResult, Operations, Raw, answer_with_json};
 use crate::http::permission::Subject;
 use crate::http::permits::Share;
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter, Params, Takes};
+use crate::http::trees::LongLists;
 use crate::http::{condition, openapi, wire};
 
 pub(crate) static DURABILITY: Parameter = Parameter {
@@ -59,6 +62,8 @@ pub(crate) static PREFIX: Parameter = Parameter::text("prefix", ID_BYTES_MAX, "O
 /// The maximum size of one page of a list. A page that reaches this size says where to continue. Pages are smaller
 /// while slow clients hold much of the memory for answers.
 const PAGE_BYTES_MAX: usize = 16 << 20;
+/// A page of large documents also ends when a client would need this much memory to parse it.
+const PAGE_TREE_BYTES_MAX: usize = 64 << 20;
 
 /// The JSON of a [`Listing`] starts with this text.
 const ITEMS_START: &str = "{\"items\":[";
@@ -100,6 +105,7 @@ pub(crate) fn operations(api: &mut Operations) {
              `If-None-Match: *`, an existing one is refused.",
         )
         .takes(&[&DURABILITY, &DIFF])
+        .body::<Map<String, Value>>()
         .headers(&[IF_MATCH, IF_NONE_MATCH])
         .problems(&[Kind::Frozen, Kind::DoesNotFit, Kind::BadSchema, Kind::BadPolicy, Kind::BadModel]);
     api.on("PATCH /v1/docs/{collection}/{*id}", "patchDocument", patch)
@@ -156,13 +162,19 @@ async fn read(req: ApiRequest) -> HandlerResult {
         Box::pin(req.node.quorum().read(&address)).await?;
     }
     // Encoding a large document as JSON takes milliseconds, and this request may run on the front thread.
-    read_with(req.node.data(), &address, |read| answer_read(&req, &address, read, conditions))?
+    read_for_json(req.node.data(), &address, |read, verbatim| answer_read(&req, &address, read, verbatim, conditions))?
 }
 
 /// The headers `If-Match` and `If-None-Match`.
 type Conditions = (Option<IfMatch>, Option<IfMatch>);
 
-fn answer_read(req: &ApiRequest, address: &Address, read: Read, conditions: Conditions) -> HandlerResult {
+fn answer_read(
+    req: &ApiRequest,
+    address: &Address,
+    read: Read,
+    verbatim: &Verbatim,
+    conditions: Conditions,
+) -> HandlerResult {
     let (if_match, if_none_match) = conditions;
     let clock = req.clock_with(&read.token);
     let Some(resolved) = read.document else {
@@ -184,10 +196,14 @@ fn answer_read(req: &ApiRequest, address: &Address, read: Read, conditions: Cond
     let tag_tells_all = resolved.expired.is_empty() && resolved.stale.is_empty();
     let unchanged =
         tag_tells_all && if_none_match.is_some_and(|condition| condition::matches(&condition, &resolved.etag));
-    let Raw(mut response) = answer_with_clock(&clock, |clock| {
+    let Raw(mut response) = answer_with_json(&clock, |clock| {
         let collection = Some(address.collection().to_owned());
         let clock = Some(clock.to_owned());
-        (!unchanged).then(|| Document { collection, clock, ..wire::document(address.id(), resolved) })
+        verbatim.to_json(&(!unchanged).then(|| Document {
+            collection,
+            clock,
+            ..wire::document(address.id(), resolved)
+        }))
     });
     if unchanged {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
@@ -199,13 +215,24 @@ fn answer_read(req: &ApiRequest, address: &Address, read: Read, conditions: Cond
     Ok(Raw(response))
 }
 
-async fn put(req: ApiRequest, fields: Map<String, Value>) -> HandlerResult<Receipt> {
+async fn put(req: ApiRequest) -> HandlerResult<Receipt> {
+    check_lists(&req)?;
+    let fields = req.json()?;
     write(req, WriteBody::Put(fields).into()).await
 }
 
 async fn patch(req: ApiRequest) -> HandlerResult<Receipt> {
+    if [MERGE_PATCH, JSON].contains(&req.received()?.media) {
+        check_lists(&req)?;
+    }
     let body = patch_of(req.received()?)?;
     write(req, body).await
+}
+
+/// For a body that consists of the fields of the document.
+fn check_lists(req: &ApiRequest) -> HandlerResult<()> {
+    let lists: LongLists = LongLists::outline(req.received()?.bytes());
+    if lists.is_empty() { Ok(()) } else { Ok(lists.check(&req.node, 0, &req.address()?)?) }
 }
 
 pub(super) fn patch_of(received: &Received) -> HandlerResult<(WriteBody, Indivisible)> {
@@ -282,61 +309,72 @@ async fn list(req: ApiRequest) -> HandlerResult {
     let after = req.params.after();
     req.caller.check_all(&format!("{}/{prefix}", req.name()))?;
     if find::is_search(&req) {
-        let found = Box::pin(find::search(&req, PAGE_BYTES_MAX)).await?;
-        return Ok(Raw(page(found, &req.clock_now(), req.api.pools.answers.take_page(PAGE_BYTES_MAX))));
+        return Ok(Raw(found_page(&req, Box::pin(find::search(&req, PAGE_BYTES_MAX)).await?)));
     }
     if let Some(at) = history::moment(&req, &AT)? {
         return history::list(&req, prefix, &at).await;
     }
-    let limit = req.params.limit();
     let share = req.api.pools.answers.take_page(PAGE_BYTES_MAX);
-    let (items, next) = list_with_byte_limit(req.node.data(), req.name(), prefix, after, limit, share.len)?;
-    let after_items = items.iter().map(|(id, _)| id.clone()).collect();
-    let findings = Findings::default();
-    Ok(Raw(page(Page { items, after_items, next, coverage: None, findings }, &req.clock_now(), share)))
+    let limits = (req.params.limit(), share.len);
+    let shape = |name: &str, resolved| wire::document(id_of(name), resolved);
+    let listed = list_as_json(req.node.data(), (req.name(), prefix), after, limits, shape, |items, has_more| {
+        let items = items.map(|(name, json)| (id_of(&name).to_owned(), json));
+        page(&req, items, has_more, (None, Findings::default()), share)
+    });
+    Ok(Raw(listed?))
 }
 
-/// The contents of a [`Listing`], before it is cut to its size.
-#[derive(Debug, Default)]
-pub(crate) struct Page {
-    pub items: Vec<(String, ResolvedDocument)>,
-    /// For each item, the value of `next` if the page ends with it.
-    pub after_items: Vec<String>,
-    pub next: Option<String>,
-    pub coverage: Option<Coverage>,
-    pub findings: Findings,
-}
-
-/// Fills the page with as many items as fit into `share`. The first item is included even if it does not fit.
-fn page(Page { items, after_items, next, coverage, findings }: Page, clock: &SessionToken, share: Share) -> Response {
+fn found_page(req: &ApiRequest, found: Found) -> Response {
+    let Found { items, verbatim, after_items, next, groups, warning, explanation, coverage } = found;
+    let findings = Findings { groups, warning, explain: req.params.flag(&find::EXPLAIN).then_some(explanation) };
     let document = if coverage.is_some() { wire::past_document } else { wire::document };
-    let mut rest = Listing { items: Vec::new(), next, clock: clock.to_string(), coverage, findings };
-    // Leave space for the other members of the answer, and for another id in `next`. Each character of the id may need
-    // an escape.
+    let texts = items.into_iter().map(|(id, resolved)| verbatim.to_json(&document(&id, resolved)));
+    let share = req.api.pools.answers.take_page(PAGE_BYTES_MAX);
+    page(req, after_items.into_iter().zip(texts), next.is_some(), (coverage, findings), share)
+}
+
+/// Fills a [`Listing`] with as many items as fit into `share`, but at least one. Each item is the JSON of a document,
+/// after the value of `next` for a page that ends with it.
+fn page(
+    req: &ApiRequest,
+    items: impl Iterator<Item = (String, Vec<u8>)>,
+    mut has_more: bool,
+    (coverage, findings): (Option<Coverage>, Findings),
+    share: Share,
+) -> Response {
+    // The documents are copies already, so the clock covers them.
+    let clock = req.clock_now();
+    let mut rest = Listing { items: Vec::new(), next: None, clock: clock.to_string(), coverage, findings };
+    // Leave space for the other members of the answer, and for an id in `next`. Each character of the id may need an
+    // escape.
     let items_bytes_max = share.len.saturating_sub(wire::text(&rest).len() + 2 * ID_BYTES_MAX);
-    let mut body = String::from(ITEMS_START);
-    let mut last: Option<String> = None;
-    for ((id, resolved), after) in items.into_iter().zip(after_items) {
-        let item = wire::text(&document(&id, resolved));
-        if last.is_some() && body.len() + item.len() > items_bytes_max {
-            rest.next = last;
-            break;
+    let mut body = Vec::from(ITEMS_START);
+    let mut tree_bytes = 0;
+    let mut last = None;
+    for (after, item) in items {
+        if !is_always_small(item.len()) {
+            tree_bytes += tree_bytes_of_text(&item);
         }
         if last.is_some() {
-            body.push(',');
+            if body.len() + item.len() > items_bytes_max || tree_bytes > PAGE_TREE_BYTES_MAX {
+                has_more = true;
+                break;
+            }
+            body.push(b',');
         }
-        body.push_str(&item);
+        body.extend_from_slice(&item);
         last = Some(after);
     }
-    body.push_str(wire::text(&rest).strip_prefix(ITEMS_START).unwrap_or_default());
+    rest.next = last.filter(|_| has_more);
+    body.extend_from_slice(wire::text(&rest).strip_prefix(ITEMS_START).unwrap_or_default().as_bytes());
     // The buffer grew by doubling. Shrink it, because it stays in memory until the client has read the answer.
     body.shrink_to_fit();
-    let mut response = answer(clock, &()).0;
+    let len = body.len();
+    let Raw(mut response) = answer_with_json(&clock, |_| body);
     // If the first document alone is larger than the share, `Operation::held` reserves memory for the whole answer.
-    if body.len() <= share.len {
-        response.extensions_mut().insert(Arc::new(share.trimmed(body.len())));
+    if len <= share.len {
+        response.extensions_mut().insert(Arc::new(share.trimmed(len)));
     }
-    *response.body_mut() = body.into();
     response
 }
 

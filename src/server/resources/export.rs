@@ -7,8 +7,8 @@ use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use folkmoot_contract::{Document, Exported, Role};
 use folkmoot_core::document::address::{check_collection, split_name};
-use folkmoot_node::Node;
 use folkmoot_node::data::export::DocumentExport;
+use folkmoot_node::{Node, ResolvedDocument};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::http::body::JSON_LINES;
@@ -77,18 +77,22 @@ async fn export(req: ApiRequest) -> HandlerResult {
 
 /// Returns false if the client has left, its token is no longer valid, or the node is broken.
 fn send_lines(export: DocumentExport, node: &Node, caller: &Caller, sender: &mpsc::Sender<Bytes>) -> bool {
-    let send = |piece: String| caller.check_current(node).is_ok() && sender.blocking_send(piece.into()).is_ok();
-    let mut piece = String::new();
+    let send = |piece: Vec<u8>| caller.check_current(node).is_ok() && sender.blocking_send(piece.into()).is_ok();
+    let mut piece = Vec::new();
     let mut is_sent = true;
-    let read = export.for_each(|name, resolved| {
-        let (collection, id) = split_name(name).unwrap_or_default();
-        let Document { id, fields, expired_fields, .. } = wire::document(id, resolved);
-        piece.push_str(&wire::text(&Exported { collection: collection.to_owned(), id, fields, expired_fields }));
-        piece.push('\n');
+    let read = export.for_each(exported, |line| {
+        piece.extend_from_slice(&line);
+        piece.push(b'\n');
         if piece.len() >= PIECE_BYTES {
             is_sent = send(std::mem::take(&mut piece));
         }
         if is_sent { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     is_sent && read.is_ok() && (piece.is_empty() || send(piece))
+}
+
+fn exported(name: &str, resolved: ResolvedDocument) -> Exported {
+    let (collection, id) = split_name(name).unwrap_or_default();
+    let Document { id, fields, expired_fields, .. } = wire::document(id, resolved);
+    Exported { collection: collection.to_owned(), id, fields, expired_fields }
 }

@@ -1,11 +1,10 @@
 //! The parameters of `GET /v1/docs/{collection}` that filter, sort and count documents.
 
-use folkmoot_contract::Findings;
-use folkmoot_core::query::FILTER_BYTES_MAX;
+use folkmoot_core::query::{COLUMNS_BYTES_MAX, FILTER_BYTES_MAX};
 use folkmoot_node::EmbedError;
 use folkmoot_node::data::find::{FindError, Found, Paging, Query};
 
-use super::docs::{PREFIX, Page};
+use super::docs::PREFIX;
 use super::history::{self, AT};
 use crate::http::operation::{ApiRequest, HandlerResult};
 use crate::http::permits::Permit;
@@ -20,22 +19,28 @@ static WHERE: Parameter = Parameter::text(
 );
 static SORT: Parameter = Parameter::text(
     "sort",
-    FILTER_BYTES_MAX,
+    COLUMNS_BYTES_MAX,
     "The fields to sort by: `host,-memory_mb`. A minus puts the largest value first. `next` is then a cursor. It is \
      valid at this node only, with the same `prefix`, `where` and `sort`.",
 );
 static SELECT: Parameter =
-    Parameter::text("select", FILTER_BYTES_MAX, "Return only these fields: `host,labels.env`. A missing one is null.");
+    Parameter::text("select", COLUMNS_BYTES_MAX, "Return only these fields: `host,labels.env`. A missing one is null.");
 static COUNT_BY: Parameter = Parameter::text(
     "count_by",
-    FILTER_BYTES_MAX,
+    COLUMNS_BYTES_MAX,
     "Return `groups` instead of documents: the number of documents for each value of this field. Without `limit`, the \
      answer has all groups.",
 );
-static EXPLAIN: Parameter =
+static DELIMITERS: Parameter = Parameter::text(
+    "delimiters",
+    16,
+    "Return only the first match of each folder. Ids are in one folder if they are equal up to their first of these \
+     characters after `prefix`. With `/`, the ids `a/1`, `a/2`, `b/1` and `c` give `a/1`, `b/1` and `c`.",
+);
+pub(super) static EXPLAIN: Parameter =
     Parameter::flag("explain", "Say in `explain` which indexes were used. Needs access to the whole collection.");
 
-pub(crate) static PARAMETERS: [&Parameter; 5] = [&WHERE, &SORT, &SELECT, &COUNT_BY, &EXPLAIN];
+pub(crate) static PARAMETERS: [&Parameter; 6] = [&WHERE, &SORT, &SELECT, &COUNT_BY, &DELIMITERS, &EXPLAIN];
 pub(crate) const OF_SEARCHES: &[Kind] = &[Kind::BadQuery, Kind::CursorExpired, Kind::QueryTooLarge];
 
 /// Returns true if the request is more than a plain list.
@@ -44,19 +49,18 @@ pub(crate) fn is_search(req: &ApiRequest) -> bool {
 }
 
 /// Finds one page. The caller has checked that the client may read all documents with the prefix.
-pub(crate) async fn search(req: &ApiRequest, bytes_max: usize) -> HandlerResult<Page> {
+pub(crate) async fn search(req: &ApiRequest, bytes_max: usize) -> HandlerResult<Found> {
     // An index has all documents of the collection. So `explain` reveals facts about documents outside the prefix.
     if req.params.flag(&EXPLAIN) {
         req.caller.check_all(&format!("{}/", req.name()))?;
     }
     let query = query(req)?;
     let _permit = enter(req).await?;
-    let paging = Paging { after: req.params.after().map(str::to_owned), bytes_max };
-    let Found { items, after_items, next, groups, warning, explanation, coverage } =
-        req.node.find(req.name(), &query, paging).await?;
+    let delimiters = req.params.text(&DELIMITERS).unwrap_or_default().to_owned();
+    let paging = Paging { after: req.params.after().map(str::to_owned), bytes_max, is_for_json: true, delimiters };
+    let found = req.node.find(req.name(), &query, paging).await?;
     req.caller.check_current(&req.node)?;
-    let findings = Findings { groups, warning, explain: req.params.flag(&EXPLAIN).then_some(explanation) };
-    Ok(Page { items, after_items, next, coverage, findings })
+    Ok(found)
 }
 
 /// Takes the permit for a search. A search can take long, so it gives back the permit that writes need.

@@ -1,20 +1,28 @@
 //! `POST /v1/import`: restores documents from a backup. Each document is restored independently.
 
 use folkmoot_contract::{Durability, Exported, Import, Imported, KeptFields, RefusedDocument, Role, WRITES_MAX};
-use folkmoot_core::document::Address;
+use folkmoot_core::document::{Address, collections};
 use folkmoot_node::ImportError;
+use folkmoot_node::runtime::trees::tree_bytes_of_text;
 use futures::{StreamExt, stream};
+use serde::Deserialize;
+use serde_json::{Map, Value};
 
 use super::docs::DURABILITY;
-use crate::http::body::{JSON, JSON_LINES, Received};
+use crate::http::body::{JSON, JSON_LINES, Line};
 use crate::http::openapi;
 use crate::http::openapi::TEXT;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{APPLIED, Kind, Problem};
+use crate::http::trees::{self, COPIES_MAX, LongLists};
 
 /// The maximum number of documents that wait for a quorum at the same time.
 const AT_ONCE: usize = 128;
+/// The node parses and writes this many documents together. More would delay other writes for too long.
+const PART_LEN_MAX: usize = 250;
+/// A part also ends before its parsed lines take this much memory, unless it has only one.
+const PART_TREE_BYTES_MAX: usize = 4 << 20;
 /// These problems affect the whole node, so they make the whole import fail.
 const OF_THE_NODE: [Kind; 6] =
     [Kind::Internal, Kind::Storage, Kind::StorageFull, Kind::MemoryFull, Kind::Fenced, Kind::ShuttingDown];
@@ -35,37 +43,33 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .takes(&[&DURABILITY])
         .accepts(&[(JSON, openapi::of::<Import>()), (JSON_LINES, TEXT)])
+        .parses_by_line()
         .gives::<Imported>();
 }
 
-fn documents(received: &Received) -> Result<Vec<Exported>, Problem> {
-    if received.media == JSON {
-        return received.json::<Import>().map(|import| import.documents.0);
-    }
-    let documents: Vec<Exported> = received.json_lines()?;
-    match documents.len() {
-        ..=WRITES_MAX => Ok(documents),
-        len => Err(Problem::new(Kind::BodyTooLarge, format!("{len} documents: send at most {WRITES_MAX} at once"))),
-    }
+/// The fields of a document that differ from the backup, or why it was not restored.
+type Restored = Result<Vec<String>, Problem>;
+
+/// A line of an import, without its values.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LineOutline {
+    collection: String,
+    id: String,
+    fields: LongLists,
+    #[serde(default, rename = "expired_fields")]
+    _expired_fields: Vec<String>,
 }
 
 async fn import(req: ApiRequest) -> HandlerResult {
-    let documents = documents(req.received()?)?;
     let durability = req.durability();
     if durability == Durability::Quorum {
         let detail = "an import needs durability=memory, local or replicas:N; fields of the type `quorum` are always \
                       decided by a quorum";
         return Err(Problem::new(Kind::BadParameter, detail));
     }
-    // This request waits for voters. Free its permit for requests that only need this node.
-    req.wait_for_others().await?;
-    let names: Vec<String> = documents.iter().map(|of| format!("{}/{}", of.collection, of.id)).collect();
-    names
-        .iter()
-        .enumerate()
-        .try_for_each(|(at, name)| req.caller.check_document(name).map_err(|error| error.at(at)))?;
-    let restored = stream::iter(documents).map(|document| restore(&req, document)).buffered(AT_ONCE);
-    let restored: Vec<Result<Vec<String>, Problem>> = restored.collect().await;
+    let (names, restored) =
+        if req.received()?.media == JSON { import_json(&req).await? } else { import_lines(&req).await? };
     let count = names.len();
     let (refused, kept) = sort_results(names, restored)?;
     // An empty write waits until all earlier writes are durable.
@@ -79,7 +83,7 @@ async fn import(req: ApiRequest) -> HandlerResult {
 /// next request, too.
 fn sort_results(
     names: Vec<String>,
-    results: Vec<Result<Vec<String>, Problem>>,
+    results: Vec<Restored>,
 ) -> Result<(Vec<RefusedDocument>, Vec<KeptFields>), Problem> {
     let mut refused = Vec::new();
     let mut kept = Vec::new();
@@ -115,8 +119,117 @@ fn failure(problem: Problem, refused: &[RefusedDocument]) -> Problem {
     problem.and_say(&format!("These documents are only partly written: {}", partial.join(", "))).with(PARTIAL, true)
 }
 
-async fn restore(req: &ApiRequest, Exported { collection, id, fields, .. }: Exported) -> Result<Vec<String>, Problem> {
-    Ok(req.node.import(&Address::new(&collection, &id)?, fields).await?)
+/// Returns the names of the documents, and the result for each.
+async fn import_json(req: &ApiRequest) -> HandlerResult<(Vec<String>, Vec<Restored>)> {
+    let documents = req.received()?.json::<Import>()?.documents.0;
+    let names = Vec::from_iter(documents.iter().map(|it| format!("{}/{}", it.collection, it.id)));
+    admit(req, &names).await?;
+    let mut restored = Vec::new();
+    let mut documents = documents.into_iter();
+    while documents.len() > 0 {
+        let part = Vec::from_iter(documents.by_ref().take(PART_LEN_MAX));
+        restored.extend(restore(req, part).await);
+    }
+    Ok((names, restored))
+}
+
+/// Like [`import_json`]. It first checks all lines without their values, and then parses a few at a time.
+async fn import_lines(req: &ApiRequest) -> HandlerResult<(Vec<String>, Vec<Restored>)> {
+    let received = req.received()?;
+    let len = received.lines().count();
+    if len > WRITES_MAX {
+        return Err(Problem::new(Kind::BodyTooLarge, format!("{len} documents: send at most {WRITES_MAX} at once")));
+    }
+    let lines = Vec::from_iter(received.lines());
+    let outlines = lines.iter().map(|line| line.json()).collect::<Result<Vec<LineOutline>, _>>()?;
+    let names = Vec::from_iter(outlines.iter().map(|it| format!("{}/{}", it.collection, it.id)));
+    admit(req, &names).await?;
+    let sizes = Vec::from_iter(lines.iter().map(|line| tree_bytes_of_text(line.text)));
+    let mut restored = Vec::new();
+    while restored.len() < len {
+        let start = restored.len();
+        let mut end = start + 1;
+        let mut bytes = sizes[start];
+        // A line with a long list is alone in its part, so its check sees the schemas of the earlier lines.
+        while end < len.min(start + PART_LEN_MAX)
+            && bytes + sizes[end] <= PART_TREE_BYTES_MAX
+            && outlines[start].fields.is_empty()
+            && outlines[end].fields.is_empty()
+        {
+            bytes += sizes[end];
+            end += 1;
+        }
+        match restore_lines(req, &outlines[start], &lines[start..end], bytes).await {
+            Ok(part) => restored.extend(part),
+            Err(problem) if end == start + 1 && problem.kind() != Kind::Busy => restored.push(Err(problem)),
+            Err(problem) => return Err(problem.with(APPLIED, start > 0)),
+        }
+    }
+    Ok((names, restored))
+}
+
+/// Checks that the caller may write all documents.
+async fn admit(req: &ApiRequest, names: &[String]) -> HandlerResult<()> {
+    for (index, name) in names.iter().enumerate() {
+        req.caller.check_document(name).map_err(|error| error.at(index))?;
+    }
+    // This request waits for voters. Free its permit for requests that only need this node.
+    req.wait_for_others().await
+}
+
+async fn restore_lines(
+    req: &ApiRequest,
+    first: &LineOutline,
+    lines: &[Line<'_>],
+    tree_bytes: usize,
+) -> HandlerResult<Vec<Restored>> {
+    if !first.fields.is_empty() {
+        first.fields.check(&req.node, 0, &Address::new(&first.collection, &first.id)?)?;
+    }
+    let _share = trees::reserve_bytes(&req.node, tree_bytes, COPIES_MAX).await?;
+    let documents = lines.iter().map(|line| line.json()).collect::<Result<Vec<Exported>, _>>()?;
+    Ok(restore(req, documents).await)
+}
+
+/// Restores one part of an import. The built-in documents come first, because the others may need their schemas.
+async fn restore(req: &ApiRequest, documents: Vec<Exported>) -> Vec<Restored> {
+    let mut restored = Vec::new();
+    let mut builtin = Vec::new();
+    let mut places = Vec::new();
+    let mut of_user = Vec::new();
+    for (index, Exported { collection, id, fields, .. }) in documents.into_iter().enumerate() {
+        match Address::new(&collection, &id) {
+            Err(error) => restored.push((index, Err(error.into()))),
+            Ok(address) if collections::find(&collection).is_some() => builtin.push((index, (address, fields))),
+            Ok(address) => {
+                places.push(index);
+                of_user.push((address, fields));
+            }
+        }
+    }
+    restored.extend(restore_each(req, builtin).await);
+    let together = req.node.import_together(&of_user).await;
+    let mut alone = Vec::new();
+    for ((index, document), kept) in places.into_iter().zip(of_user).zip(together) {
+        match kept {
+            Some(kept) => restored.push((index, Ok(kept))),
+            None => alone.push((index, document)),
+        }
+    }
+    restored.extend(restore_each(req, alone).await);
+    restored.sort_by_key(|(index, _)| *index);
+    restored.into_iter().map(|(_, result)| result).collect()
+}
+
+/// A document, after its place in its part.
+type Placed = (usize, (Address, Map<String, Value>));
+
+async fn restore_each(req: &ApiRequest, documents: Vec<Placed>) -> Vec<(usize, Restored)> {
+    stream::iter(documents).map(|document| restore_alone(req, document)).buffered(AT_ONCE).collect().await
+}
+
+async fn restore_alone(req: &ApiRequest, (index, (address, fields)): Placed) -> (usize, Restored) {
+    (index, req.node.import(&address, fields).await.map_err(Problem::from))
 }
 
 impl From<ImportError> for Problem {

@@ -5,12 +5,13 @@ use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::messages::{GROUPS_MAX, Inbox, MessageError, OutgoingMessage, Page, Position, Recipient};
 use folkmoot_fleet::name::NAME_MAX;
 use folkmoot_fleet::tasks;
+use folkmoot_node::data::write::SharedWrite;
 use folkmoot_node::{InboxEvent, Messages, Node, Receipt, Sent, WatchError};
 use futures::StreamExt;
 
 use super::docs::DURABILITY;
 use crate::http::caller::Caller;
-use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, ParsedRequest, Raw};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{LIMIT, Parameter, Takes};
@@ -75,21 +76,31 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 async fn send(req: ApiRequest, message: NewMessage) -> HandlerResult {
+    let outgoing = outgoing_of(&req, message)?;
+    Ok(sent(&req, req.node.messages().send(&outgoing, req.durability()).await?))
+}
+
+/// [`send`] as a write of a shared request. Returns `None` if the message must be sent alone.
+pub(super) fn shared_send(req: &ParsedRequest, message: NewMessage) -> Option<SharedWrite> {
+    req.node.messages().shared_send(outgoing_of(req, message).ok()?, req.durability())
+}
+
+/// Also checks that the caller may send the message.
+fn outgoing_of(req: &ParsedRequest, message: NewMessage) -> HandlerResult<OutgoingMessage> {
     let NewMessage { to, body, from, priority, ttl_ms, id, task } = message;
     let from = from.unwrap_or_else(|| ANONYMOUS.to_owned());
     let to = Recipient::from(to.as_str());
     check_sender(&req.caller, task.as_deref(), &to)?;
     let priority = priority.unwrap_or_default();
-    let token = token_name(&req);
-    let outgoing = OutgoingMessage { from, to, task, priority, body, ttl_ms, id, token, ..OutgoingMessage::default() };
-    Ok(sent(&req, req.node.messages().send(&outgoing, req.durability()).await?))
+    let token = token_name(req);
+    Ok(OutgoingMessage { from, to, task, priority, body, ttl_ms, id, token, ..OutgoingMessage::default() })
 }
 
 pub(crate) fn sent(req: &ApiRequest, Sent { id, dropped, receipt, .. }: Sent) -> Raw {
     req.written_with(receipt, |receipt| folkmoot_contract::Sent { id, dropped, receipt })
 }
 
-pub(crate) fn token_name(req: &ApiRequest) -> Option<String> {
+pub(crate) fn token_name(req: &ParsedRequest) -> Option<String> {
     req.caller.token().map(|token| token.name.clone())
 }
 

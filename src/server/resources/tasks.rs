@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use folkmoot_contract::{
-    AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, PROVISIONAL, QueueCancel, QueueCancelled, QueueClaim,
-    QueueClaimRequest, QueueDiscarded, QueueRetried, QueueRetry, QueueView, Queues, Role, TaskClaim, TaskClaimRequest,
-    TaskFailure, TaskGivenBack, TaskHold, TaskPage, TaskProgress, TaskPushed, TaskRenewed, TaskResult,
+    AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, NextClaimRequest, PROVISIONAL, QueueCancel, QueueCancelled,
+    QueueClaim, QueueClaimRequest, QueueDiscarded, QueueRetried, QueueRetry, QueueView, Queues, Role, TaskClaim,
+    TaskClaimRequest, TaskFailure, TaskGivenBack, TaskHold, TaskPage, TaskProgress, TaskPushed, TaskRenewed,
+    TaskReported, TaskResult,
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::host::{Host, either};
@@ -14,11 +15,13 @@ use folkmoot_fleet::leases::LockError;
 use folkmoot_fleet::tasks::queue_index::QueueActivity;
 use folkmoot_fleet::tasks::workflow::address;
 use folkmoot_fleet::tasks::{
-    Ended, Hold, NAME_MAX, QUEUE_DEFAULT, QueueChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_worker,
+    Ended, Hold, NAME_MAX, NextClaim, QUEUE_DEFAULT, QueueChange, Reported, Task, TaskError, TaskFilter, TaskSpec,
+    TaskState, check_worker,
 };
 use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_fleet::{tasks, workers};
 use folkmoot_node::data::DataNode;
+use folkmoot_node::data::write::SharedWrite;
 use folkmoot_node::fleet::tasks::{RawClaim, RawQueue};
 use folkmoot_node::{DecideError, Grant, Receipt, record_implicit_heartbeat};
 use futures::FutureExt;
@@ -26,7 +29,7 @@ use tokio::sync::oneshot;
 
 use super::locks::left_ms;
 use super::waits::{WAIT, withdrawn};
-use crate::http::operation::{ApiRequest, HandlerResult, OnlyRead, Operations, Raw, answer};
+use crate::http::operation::{ApiRequest, HandlerResult, OnlyRead, Operations, ParsedRequest, Raw, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
@@ -137,7 +140,10 @@ pub(crate) fn operations(api: &mut Operations) {
         .headers(&[ALLOW_PROVISIONAL])
         .hands_over_at_once()
         .needs_no_key()
-        .description("Reports that the task is done. Repeating the request with the same token is safe.")
+        .description(
+            "Reports that the task is done. With `next`, it also claims the worker's next task, which saves a round \
+             trip among the voters. Repeating the request with the same token is safe, and gives the same next task.",
+        )
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/fail", "failTask", fail)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
@@ -145,7 +151,8 @@ pub(crate) fn operations(api: &mut Operations) {
         .hands_over_at_once()
         .description(
             "Reports that the attempt failed. If attempts are left, the task is handed out again after a pause. If \
-             none is left, or `retry` is false, the task fails permanently and waits for an operator.",
+             none is left, or `retry` is false, the task fails permanently and waits for an operator. `next` \
+             works as it does for a success.",
         )
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/cancel", "cancelTask", cancel)
@@ -235,7 +242,7 @@ fn shown(req: &ApiRequest, mut task: Task) -> Task {
     task
 }
 
-fn check_readable<'a>(req: &ApiRequest, ids: impl IntoIterator<Item = &'a String>) -> HandlerResult<()> {
+fn check_readable<'a>(req: &ParsedRequest, ids: impl IntoIterator<Item = &'a String>) -> HandlerResult<()> {
     ids.into_iter().try_for_each(|id| req.caller.check_document(&format!("{}/{id}", tasks::COLLECTION)))
 }
 
@@ -286,6 +293,13 @@ async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) 
 async fn create(req: ApiRequest, spec: TaskSpec) -> HandlerResult<Receipt> {
     admit_prerequisites(&req, &spec.after).await?;
     Ok(req.node.tasks().create(req.name(), &spec).await?)
+}
+
+/// [`create`] as a write of a shared request. Returns `None` if the task must be sent alone.
+pub(super) fn shared_creation(req: &ParsedRequest, id: &str, spec: &TaskSpec) -> Option<SharedWrite> {
+    req.caller.check_document(&format!("{}/{id}", tasks::COLLECTION)).ok()?;
+    check_readable(req, &spec.after).ok()?;
+    req.node.tasks().shared_creation(id, spec)
 }
 
 /// A task passes on the results of its prerequisites, so the token must cover them. The request may also have to wait
@@ -356,7 +370,15 @@ async fn undo_if_left(req: &ApiRequest, claim: &RawClaim) -> HandlerResult<()> {
     let tasks = workflows(req);
     let id = claim.task.id.clone();
     let hold = claim.hold();
-    req.undo_if_left(async move { _ = tasks.end(&id, hold, &Ended::GivenBack).await }).await
+    let undo = async move {
+        // The voters know nothing of a provisional claim.
+        if hold.token == 0 {
+            _ = tasks.end(&id, hold, &Ended::GivenBack).await;
+        } else {
+            _ = tasks.undo_claim(&id, hold.token).await;
+        }
+    };
+    req.undo_if_left(undo).await
 }
 
 fn claimed(claim: RawClaim) -> TaskClaim {
@@ -372,7 +394,8 @@ fn claimed(claim: RawClaim) -> TaskClaim {
 }
 
 async fn wait_for_task(req: &ApiRequest) -> HandlerResult<()> {
-    req.wait_for_document(|| req.node.tasks().get(req.name()).is_ok()).await
+    let name = address(req.name())?;
+    req.wait_for_document(|| req.node.data().read_replica(|replica| replica.state().is_visible(name.as_str()))).await
 }
 
 async fn renew(req: ApiRequest, TaskHold { token, attempt_id }: TaskHold) -> HandlerResult<TaskRenewed> {
@@ -401,17 +424,50 @@ async fn give_back(
     end(req, hold_of(token, attempt_id)?, if cancelled { Ended::Cancelled } else { Ended::GivenBack }).await
 }
 
-async fn complete(req: ApiRequest, TaskResult { token, attempt_id, result }: TaskResult) -> HandlerResult<Task> {
-    end(req, hold_of(token, attempt_id)?, Ended::Done { result }).await
+async fn complete(
+    req: ApiRequest,
+    TaskResult { token, attempt_id, result, next }: TaskResult,
+) -> HandlerResult<TaskReported> {
+    report(req, hold_of(token, attempt_id)?, Ended::Done { result }, next).await
 }
 
-async fn fail(req: ApiRequest, TaskFailure { token, attempt_id, error, retry }: TaskFailure) -> HandlerResult<Task> {
-    end(req, hold_of(token, attempt_id)?, Ended::Failed { error, retry }).await
+async fn fail(
+    req: ApiRequest,
+    TaskFailure { token, attempt_id, error, retry, next }: TaskFailure,
+) -> HandlerResult<TaskReported> {
+    report(req, hold_of(token, attempt_id)?, Ended::Failed { error, retry }, next).await
 }
 
 async fn end(req: ApiRequest, hold: Hold, ended: Ended) -> HandlerResult<Task> {
     wait_for_task(&req).await?;
     Ok(shown(&req, workflows(&req).end(req.name(), hold, &ended).await?))
+}
+
+async fn report(
+    req: ApiRequest,
+    hold: Hold,
+    ended: Ended,
+    next: Option<NextClaimRequest>,
+) -> HandlerResult<TaskReported> {
+    let Some(NextClaimRequest { queue, other_queues, worker, lease_ms, host }) = next else {
+        return Ok(TaskReported { task: end(req, hold, ended).await?, next: None });
+    };
+    req.caller.check_all(&format!("{}/", tasks::COLLECTION))?;
+    host.iter().chain([&worker]).try_for_each(|name| check_worker(name))?;
+    wait_for_task(&req).await?;
+    note_contact(&req, &worker, host.as_deref());
+    // As in `claim`, the decision outlives its client.
+    let node = req.node.data().clone();
+    let queue = tasks::Queue::on(node.clone(), &queue).and(other_queues).allowing_provisional(allows_provisional(&req));
+    node.run_to_completion(async move {
+        let wanted = NextClaim { worker: &worker, lease: Duration::from_millis(lease_ms) };
+        let Reported { task, next } = queue.end_and_claim(req.name(), hold, &ended, wanted).await?;
+        if let Some(claim) = &next {
+            undo_if_left(&req, claim).await?;
+        }
+        Ok(TaskReported { task: shown(&req, task), next: next.map(|claim| Box::new(claimed(claim))) })
+    })
+    .await
 }
 
 async fn start(req: ApiRequest, TaskHold { token, attempt_id }: TaskHold) -> HandlerResult<Task> {
@@ -489,15 +545,27 @@ async fn discard_failed(req: ApiRequest, QueueRetry { after }: QueueRetry) -> Ha
 }
 
 async fn push(req: ApiRequest, spec: TaskSpec) -> HandlerResult {
-    if spec.queue != QUEUE_DEFAULT && spec.queue != req.name() {
-        let named = &spec.queue;
-        let path = req.name();
-        let detail = format!("the body names the queue `{named}`, but the path names `{path}`; nothing was written");
-        return Err(Problem::new(Kind::BadTask, detail));
-    }
+    check_same_queue(&spec, req.name())?;
     admit_prerequisites(&req, &spec.after).await?;
     let (id, receipt) = RawQueue::of(req.node.data(), req.name()).push(&spec).await?;
     Ok(pushed(&req, id, receipt))
+}
+
+/// [`push`] as a write of a shared request. Returns `None` if the task must be sent alone.
+pub(super) fn shared_push(req: &ParsedRequest, queue: &str, spec: TaskSpec) -> Option<SharedWrite> {
+    // This covers the prerequisites too.
+    req.caller.check_all(&format!("{}/", tasks::COLLECTION)).ok()?;
+    check_same_queue(&spec, queue).ok()?;
+    RawQueue::of(req.node.data(), queue).shared_push(spec)
+}
+
+fn check_same_queue(spec: &TaskSpec, path: &str) -> HandlerResult<()> {
+    let named = &spec.queue;
+    if named == QUEUE_DEFAULT || named == path {
+        return Ok(());
+    }
+    let detail = format!("the body names the queue `{named}`, but the path names `{path}`; nothing was written");
+    Err(Problem::new(Kind::BadTask, detail))
 }
 
 fn pushed(req: &ApiRequest, id: String, receipt: Receipt) -> Raw {

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio::sync::watch::Receiver;
 
 use super::history::{OF_THE_PAST, TIME_BYTES_MAX, moment};
-use crate::changes::{self, Changes, KEEP_ALIVE, PREFIX_BYTES_MAX, check_typos, interest_of};
+use crate::changes::{self, Changes, KEEP_ALIVE, PREFIX_BYTES_MAX, PreparedEvent, check_typos, interest_of};
 use crate::http::caller::Caller;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permits::{AnswerBudget, Share};
@@ -150,10 +150,11 @@ async fn after_replay(
     let (past, coverage) = changes::replay(&req.node, req.caller.clone(), prefix, from).await?;
     let events = async_stream::stream! {
         // With an `id`, a browser would skip the rest of the replay when it reconnects.
-        yield Bytes::from(framed(None, &SubscriptionEvent::Replay(Replay { coverage, position: start.to_string() })));
+        let replay = SubscriptionEvent::Replay(Replay { coverage, position: start.to_string() });
+        yield Bytes::from(framed(None, replay.into()));
         for await change in past {
             let event = match change {
-                Ok(change) => framed(None, &changes::past_event(change, String::new())),
+                Ok(change) => framed(None, changes::past_event(change, String::new())),
                 Err(error) => {
                     yield Bytes::from(named("gap", None, json!({ "detail": error.to_string() })));
                     return;
@@ -257,7 +258,7 @@ fn events(
                 // There was no change for this client up to `newest`. Send that position, so that the client can still
                 // resume after its old position has expired.
                 Err(_) => (newest, format!(": keep-alive\nid: {newest}\n\n")),
-                Ok(Some(Ok((position, event)))) => (position, framed(Some(position), &event)),
+                Ok(Some(Ok((position, event)))) => (position, framed(Some(position), event)),
                 Ok(Some(Err(WatchError::Expired { .. }))) => break too_slow(),
                 Ok(Some(Err(error))) => break error.to_string(),
                 // Another connection has resumed this filtered watch.
@@ -296,11 +297,11 @@ impl AsRef<[u8]> for Unsent {
 }
 
 /// Formats a server-sent event. Its name is the member `event`, and the other members are its data.
-fn framed(position: Option<Position>, event: &SubscriptionEvent) -> String {
-    // Serde writes the tag first. Cutting it off the text saves a copy of the document.
-    let text = wire::text(event);
+fn framed(position: Option<Position>, PreparedEvent { event, document }: PreparedEvent) -> String {
+    // Serde writes the tag first.
+    let text = wire::text(&event);
     let (name, members) = text.trim_start_matches(r#"{"event":""#).split_once(r#"","#).unwrap_or_default();
-    named(name, position, format_args!("{{{members}"))
+    PreparedEvent::complete(document.as_ref(), named(name, position, format_args!("{{{members}")))
 }
 
 /// The data must fit on one line, as compact JSON does.

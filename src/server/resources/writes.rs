@@ -7,15 +7,20 @@ use std::time::Instant;
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use folkmoot_contract::url::decoded;
-use folkmoot_contract::{Role, SHARED_BYTES_MAX, SHARED_WRITES_MAX, SharedHead, SharedResult, SharedResults};
+use folkmoot_contract::{
+    CreationRoute, Durability, Role, SHARED_BYTES_MAX, SHARED_WRITES_MAX, SharedHead, SharedResult, SharedResults,
+};
 use folkmoot_core::document::Address;
 use folkmoot_node::data::idempotency::ReplayedAnswer;
-use folkmoot_node::data::write::{AppliedWrite, MultiWriteOutcomes, WriteOutcome, replayed_writes, write_each};
-use folkmoot_node::{DocumentWrite, SessionToken, WriteBody, WriteError};
+use folkmoot_node::data::write::{
+    AppliedWrite, MultiWriteOutcomes, SharedWrite, WriteOutcome, replayed_writes, write_each,
+};
+use folkmoot_node::{SessionToken, WriteBody, WriteError};
 
-use super::batch;
 use super::docs::{self, DIFF, DURABILITY, UPSERT};
+use super::{batch, messages, tasks};
 use crate::http::body::{JSON, JSON_LINES, Received};
+use crate::http::idempotency::is_repeatable;
 use crate::http::openapi::TEXT;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, ParsedRequest, Raw, answer_with_clock};
 use crate::http::permission::Subject;
@@ -26,12 +31,14 @@ use crate::http::query::{Parameter, Params};
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/writes", "shareWrites", write)
         .needs(Role::Write, Subject::Handler)
+        .hands_over()
         .honours_key_with(|req, first| Box::pin(async move { replay(&req, &first) }))
         .description(
-            "Makes up to 256 small writes of documents or batches, and gives each its own result. A write takes two \
-             lines. The first is an object with `method` and `path`, and if needed `content-type`, `if-match` and \
-             `if-none-match`. The second is its body. Each path must name the durability of this request. With a key \
-             or a number, the node stops at the first write that it does not apply.",
+            "Makes up to 256 small writes, and gives each its own result. It takes the writes of documents, batches, \
+             `createTask`, `pushTask` and `postMessage`. A write takes two lines. The first is an object with `method` \
+             and `path`, and if needed `content-type`, `if-match` and `if-none-match`. The second is its body. Each \
+             path must name the durability of this request, which is `local` for tasks. With a key or a number, the \
+             node stops at the first write that it does not apply.",
         )
         .takes(&[&DURABILITY])
         .accepts(&[(JSON_LINES, TEXT)])
@@ -41,13 +48,14 @@ pub(crate) fn operations(api: &mut Operations) {
 /// The request that a write stands for.
 struct Part<'a> {
     method: &'static str,
+    route: &'static str,
     path: &'a str,
     /// Set if the write deletes this document.
     deleted: Option<Address>,
 }
 
 /// A write has `None` in both lists if it must be sent alone.
-type Parsed<'a> = (Vec<Option<Part<'a>>>, Vec<Option<Vec<DocumentWrite>>>);
+type Parsed<'a> = (Vec<Option<Part<'a>>>, Vec<Option<SharedWrite>>);
 
 async fn write(req: ApiRequest) -> HandlerResult {
     let started = Instant::now();
@@ -63,12 +71,30 @@ fn parse<'a>(req: &ParsedRequest, body: &'a [u8]) -> Parsed<'a> {
     // A line that lacks its line break may be cut off.
     let mut lines = within_limit.split_inclusive(|byte| *byte == b'\n').map_while(|line| line.strip_suffix(b"\n"));
     let pairs = std::iter::from_fn(|| lines.next().zip(lines.next()));
-    pairs.take(SHARED_WRITES_MAX).map(|(head, body)| parse_write(req, head, body).unzip()).unzip()
+    let is_ordered = is_repeatable(&req.headers);
+    let mut parsed = Parsed::default();
+    for (head, body) in pairs.take(SHARED_WRITES_MAX) {
+        let write = parse_write(req, head, body);
+        let is_last = is_ordered && write.is_none();
+        parsed.extend([write.unzip()]);
+        if is_last {
+            break;
+        }
+    }
+    parsed
 }
 
-fn parse_write<'a>(req: &ParsedRequest, head: &'a [u8], body: &[u8]) -> Option<(Part<'a>, Vec<DocumentWrite>)> {
+fn parse_write<'a>(req: &ParsedRequest, head: &'a [u8], body: &[u8]) -> Option<(Part<'a>, SharedWrite)> {
     let head: SharedHead<'a> = serde_json::from_slice(head).ok()?;
     let (path, query) = head.path.split_once('?').unwrap_or((head.path, ""));
+    if let Some(creation) = CreationRoute::of(path) {
+        let is_usual = head.method == "POST" && head.content_type == Some(JSON);
+        if !is_usual || head.if_match.is_some() || head.if_none_match.is_some() {
+            return None;
+        }
+        let (route, write) = parse_creation(req, creation, query, &Received::of_part(JSON, body))?;
+        return Some((Part { method: "POST", route, path, deleted: None }, write));
+    }
     let (method, parameters, media): (&'static str, &[&'static Parameter], &[&'static str]) = match head.method {
         "PUT" => ("PUT", &[&DURABILITY, &DIFF], &[JSON]),
         "PATCH" => ("PATCH", &[&DURABILITY, &UPSERT, &DIFF], &docs::PATCH_MEDIA),
@@ -76,15 +102,13 @@ fn parse_write<'a>(req: &ParsedRequest, head: &'a [u8], body: &[u8]) -> Option<(
         "POST" if path == BATCH_ROUTE => ("POST", &[&DURABILITY, &UPSERT, &DIFF], &[JSON]),
         _ => return None,
     };
-    let params = Params::parse(Some(query), parameters).ok()?;
-    if params.durability(&DURABILITY).unwrap_or_default() != req.durability() {
-        return None;
-    }
+    let params = params_of(req, query, parameters)?;
     let media = media.iter().copied().find(|media| head.content_type == Some(*media));
     let received = media.map(|media| Received::of_part(media, body));
     if method == "POST" {
         let writes = batch::writes_of(&received?, &params, &req.caller).ok()?;
-        return Some((Part { method, path, deleted: None }, writes));
+        let part = Part { method, route: BATCH_ROUTE, path, deleted: None };
+        return Some((part, SharedWrite::plain(writes, req.durability())));
     }
     let (collection, id) = path.strip_prefix("/v1/docs/")?.split_once('/')?;
     let address = Address::new(&decoded(collection, false)?, &decoded(id, false)?).ok()?;
@@ -100,18 +124,48 @@ fn parse_write<'a>(req: &ParsedRequest, head: &'a [u8], body: &[u8]) -> Option<(
             headers.insert(name, HeaderValue::from_str(value).ok()?);
         }
     }
-    Some((Part { method, path, deleted }, vec![docs::write_of(address, body, &params, &headers).ok()?]))
+    let write = docs::write_of(address, body, &params, &headers).ok()?;
+    Some((Part { method, route: DOCUMENT_ROUTE, path, deleted }, SharedWrite::plain(vec![write], req.durability())))
+}
+
+/// Reads a new task or a message, and also returns its route.
+fn parse_creation(
+    req: &ParsedRequest,
+    route: CreationRoute<'_>,
+    query: &str,
+    body: &Received,
+) -> Option<(&'static str, SharedWrite)> {
+    match route {
+        CreationRoute::Message => {
+            params_of(req, query, &[&DURABILITY])?;
+            Some(("/v1/messages", messages::shared_send(req, body.object().ok()?)?))
+        }
+        _ if !query.is_empty() || req.durability() != Durability::Local => None,
+        CreationRoute::Push(queue) => {
+            Some(("/v1/queues/{queue}", tasks::shared_push(req, &decoded(queue, false)?, body.object().ok()?)?))
+        }
+        CreationRoute::Task(id) => {
+            Some(("/v1/tasks/{id}", tasks::shared_creation(req, &decoded(id, false)?, &body.object().ok()?)?))
+        }
+    }
+}
+
+/// Returns `None` unless the write asks for the durability of the whole request.
+fn params_of(req: &ParsedRequest, query: &str, parameters: &[&'static Parameter]) -> Option<Params> {
+    let params = Params::parse(Some(query), parameters).ok()?;
+    (params.durability(&DURABILITY).unwrap_or_default() == req.durability()).then_some(params)
 }
 
 impl Part<'_> {
-    fn route(&self) -> &'static str {
-        if self.path == BATCH_ROUTE { BATCH_ROUTE } else { DOCUMENT_ROUTE }
+    /// The operations of tasks and messages explain a refusal in their own words, so such a write goes back.
+    fn tells_refusals(&self) -> bool {
+        [DOCUMENT_ROUTE, BATCH_ROUTE].contains(&self.route)
     }
 
     fn problem(&self, error: WriteError) -> Problem {
         match &self.deleted {
             Some(address) => docs::of_deletion(address, error.into()),
-            None if self.path == BATCH_ROUTE => batch::problem_of(error),
+            None if self.route == BATCH_ROUTE => batch::problem_of(error),
             None => error.into(),
         }
     }
@@ -126,6 +180,7 @@ fn answer(req: &ParsedRequest, parts: &[Option<Part<'_>>], outcomes: MultiWriteO
         let result = match (outcome, &token) {
             (WriteOutcome::Applied(write), Ok(_)) => Ok(write),
             (WriteOutcome::Applied(_), Err(error)) => Err(part.problem(error.clone()).with(APPLIED, true)),
+            (WriteOutcome::Refused(_), _) if !part.tells_refusals() => return None,
             (WriteOutcome::Refused(error), _) => match part.problem(error) {
                 problem if problem.status().is_client_error() => Err(problem),
                 // The fault lies with this node, so the client may want to wait, or to try another node.
@@ -134,13 +189,13 @@ fn answer(req: &ParsedRequest, parts: &[Option<Part<'_>>], outcomes: MultiWriteO
             (WriteOutcome::Returned, _) => return None,
         };
         let status = result.as_ref().map_or_else(|problem| problem.status().as_u16(), |_| 200);
-        req.api.metrics.on_request(part.route(), part.method, status, took);
+        req.api.metrics.on_request(part.route, part.method, status, took);
         Some(match result {
             Ok(write) => applied(write),
             Err(problem) => {
                 shows_state |= problem.shows_unseen_state();
                 let problem = serde_json::from_str(&problem.body(part.path)).unwrap_or_default();
-                SharedResult { dot: None, put_as_edit: false, problem: Some(problem) }
+                SharedResult { problem: Some(problem), ..SharedResult::default() }
             }
         })
     };
@@ -162,8 +217,10 @@ fn replay(req: &ParsedRequest, first: &ReplayedAnswer) -> HandlerResult {
     Ok(respond(req, writes.into_iter().map(|write| Some(applied(write))).collect(), &first.receipt.token))
 }
 
-fn applied(AppliedWrite { id, put_as_edit }: AppliedWrite) -> SharedResult {
-    SharedResult { dot: id.map(|id| id.to_string()), put_as_edit, problem: None }
+fn applied(AppliedWrite { id, put_as_edit, created }: AppliedWrite) -> SharedResult {
+    let dot = id.map(|id| id.to_string());
+    let (id, dropped) = created.map_or((None, None), |created| (Some(created.id), created.dropped));
+    SharedResult { dot, put_as_edit, id, dropped, problem: None }
 }
 
 fn respond(req: &ParsedRequest, results: Vec<Option<SharedResult>>, seen: &SessionToken) -> Raw {

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use fastcdc::v2020::{FastCDC, Normalization};
-use folkmoot_contract::{Delta, DeltaPart, Document, EVENT_BYTES_MAX, SubscriptionEvent};
+use folkmoot_contract::{Delta, DeltaPart, EVENT_BYTES_MAX, SubscriptionEvent};
 use lru::LruCache;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::http::wire;
+use crate::changes::PreparedEvent;
 
 /// A smaller document has too few chunks to gain anything.
 const TEXT_BYTES_MIN: usize = 1 << 10;
@@ -73,18 +73,15 @@ impl Deltas {
     }
 
     /// Moves a large document out of the event, and into the delta. Call [`Deltas::on_sent`] if you send the event.
-    pub fn encode(&mut self, event: &mut SubscriptionEvent) -> Option<Box<Delta>> {
+    pub fn encode(&mut self, PreparedEvent { event, document }: &mut PreparedEvent) -> Option<Box<Delta>> {
         self.unsent = None;
         let mut parts = Vec::new();
         match event {
             SubscriptionEvent::Enter(put) | SubscriptionEvent::Update(put) | SubscriptionEvent::Put(put) => {
-                // The ETag differs in each version, so as a part of the text it would spoil a chunk each time.
-                let etag = put.document.etag.take();
-                parts = self.parts(format!("{}/{}", put.collection, put.document.id), &wire::text(&put.document));
-                if !parts.is_empty() {
-                    put.document = Document { id: std::mem::take(&mut put.document.id), ..Document::default() };
-                }
-                put.document.etag = etag;
+                // The text has no ETag, which differs in each version and would spoil a chunk each time.
+                let text = document.as_deref().map_or("", String::as_str);
+                parts = self.parts(format!("{}/{}", put.collection, put.document.id), text);
+                document.take_if(|_| !parts.is_empty());
             }
             SubscriptionEvent::Leave(left) => _ = self.forget(&format!("{}/{}", left.collection, left.id)),
             SubscriptionEvent::Delete(deleted) => _ = self.forget(&format!("{}/{}", deleted.collection, deleted.id)),
@@ -172,11 +169,12 @@ fn difference(old: &[Chunk], new: &[Chunk], text: &str) -> Vec<DeltaPart> {
 
 #[cfg(test)]
 mod tests {
-    use folkmoot_contract::DocumentPut;
+    use folkmoot_contract::{Document, DocumentPut};
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
 
     use super::*;
+    use crate::http::wire;
 
     #[test]
     fn the_client_rebuilds_each_version_although_events_are_dropped_and_memory_is_short() {
@@ -200,7 +198,7 @@ mod tests {
             let name = format!("c/{id}");
             let wanted = wire::text(&document);
             let put = DocumentPut { collection: "c".to_owned(), document, at: None, position: String::new() };
-            let delta = deltas.encode(&mut SubscriptionEvent::Put(put)).unwrap_or_default();
+            let delta = deltas.encode(&mut SubscriptionEvent::Put(put).into()).unwrap_or_default();
             if rng.random_ratio(1, 5) {
                 continue;
             }

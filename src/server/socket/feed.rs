@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::watch::Watch;
-use crate::changes::{PREFIX_BYTES_MAX, check_typos, filtered, interest_of};
+use crate::changes::{PREFIX_BYTES_MAX, PreparedEvent, check_typos, filtered, interest_of};
 use crate::http::caller::Caller;
 use crate::http::permission::{Permission, Subject};
 use crate::http::problem::{Kind, Problem};
@@ -27,8 +27,6 @@ use crate::http::wire;
 use crate::http::wire::inbox_item;
 use crate::resources::messages::{check_receiver, for_caller, position};
 
-/// Matches all documents. The filter `true` would need the CEL interpreter, and a thread switch for each event.
-const EVERYTHING: &str = r#"id != """#;
 /// The node reads this many conflicts at once. So it holds the replica's lock briefly, and keeps few notes in memory.
 const CONFLICTS_AT_ONCE: usize = 32;
 /// The node evaluates its alerts at the same interval.
@@ -39,7 +37,7 @@ const CHANGED_PAUSE: Duration = Duration::from_millis(250);
 const UNSYNCED: &str = "new-";
 
 /// The stream ends if another connection resumes it, or if the node stops.
-pub(super) type Events = BoxStream<'static, Result<SubscriptionEvent, Problem>>;
+pub(super) type Events = BoxStream<'static, Result<PreparedEvent, Problem>>;
 
 pub(super) enum Feed {
     Docs(FilteredWatchSpec),
@@ -95,7 +93,7 @@ impl Feed {
 
     async fn of_docs(api: &Api, caller: &Caller, request: &Subscribe) -> Result<Self, Problem> {
         let Subscribe { prefix, filter, since, .. } = request;
-        let interest = interest_of(caller, prefix.as_deref().unwrap_or(""), filter.as_deref().unwrap_or(EVERYTHING))?;
+        let interest = interest_of(caller, prefix.as_deref().unwrap_or(""), filter.as_deref().unwrap_or("true"))?;
         caller.check_any(&interest.prefix)?;
         if filter.is_some() && since.is_none() {
             let _permit = api.sockets.filter_checks.enter_as(caller.token().map(|token| token.id.as_str())).await?;
@@ -156,7 +154,7 @@ fn changes(node: &Node, caller: Caller, prefix: &str, since: Option<&str>) -> Re
             tokio::time::sleep(CHANGED_PAUSE).await;
         }
     };
-    Ok((since.unwrap_or_default().to_owned(), events.map(Ok).boxed()))
+    Ok((since.unwrap_or_default().to_owned(), events.map(PreparedEvent::from).map(Ok).boxed()))
 }
 
 /// Uses the watch's position. During the initial state, it appends a slash and the id of the last conflict.
@@ -191,7 +189,7 @@ fn conflicts(node: Node, caller: Caller, prefix: String, since: Option<&str>) ->
         }
         yield Err(Problem::from(WatchError::Expired { oldest: None }));
     };
-    Ok((first, events.boxed()))
+    Ok((first, events.map_ok(PreparedEvent::from).boxed()))
 }
 
 /// A position names the messages that were delivered. So it is valid at every node.
@@ -204,7 +202,7 @@ fn messages(node: &Node, caller: &Caller, inbox: &Inbox, since: Option<&str>) ->
             InboxItem::Dropped(dropped) => SubscriptionEvent::Dropped(dropped),
         },
     };
-    Ok((since.unwrap_or_default().to_owned(), events.map(convert).map(Ok).boxed()))
+    Ok((since.unwrap_or_default().to_owned(), events.map(convert).map(PreparedEvent::from).map(Ok).boxed()))
 }
 
 /// A position is the hash of the last list. So it is valid at every node.
@@ -218,15 +216,15 @@ fn alerts(api: Arc<Api>, since: Option<&str>) -> (String, Events) {
             if list.hash != sent {
                 sent.clone_from(&list.hash);
                 let position = format!("{}{sent}", if is_synced { "" } else { UNSYNCED });
-                yield Ok(SubscriptionEvent::Alerts { alerts: list.firing.clone(), position });
+                yield SubscriptionEvent::Alerts { alerts: list.firing.clone(), position };
             }
             if !std::mem::replace(&mut is_synced, true) {
-                yield Ok(SubscriptionEvent::synced(sent.clone()));
+                yield SubscriptionEvent::synced(sent.clone());
             }
             tokio::time::sleep_until(list.until).await;
         }
     };
-    (first, events.boxed())
+    (first, events.map(PreparedEvent::from).map(Ok).boxed())
 }
 
 /// The node's firing alerts. All subscriptions share one reading.

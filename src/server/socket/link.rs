@@ -24,13 +24,13 @@ use crate::http::problem::{Kind, Problem};
 use crate::http::stream::{Stream, Transport};
 use crate::http::{gzip, wire};
 
-/// The largest frame of a client subscribes to an inbox. It has 3 KiB of names, a position of 4 KiB, and a clock of up
-/// to 7 KiB.
-const MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// The largest frame of a client subscribes with a filter of 16 KiB, which the escapes of JSON can double. Its names,
+/// its position and its clock take up to 14 KiB.
+const MESSAGE_BYTES_MAX: usize = 48 << 10;
 /// The size limit of a message, including its fragment headers. It stops an endless series of empty fragments.
 const MESSAGE_WIRE_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 const READ_BYTES: usize = 1 << 10;
-/// The write buffer grows to the largest fragment, and never shrinks.
+/// The write buffer is sent once it has this many bytes. It grows to twice that at most, and never shrinks.
 const FRAGMENT_BYTES: usize = 8 << 10;
 /// A client may send 100 frames per second, and 200 at once.
 const FRAME_TIME: Duration = Duration::from_millis(10);
@@ -80,7 +80,7 @@ impl End {
                 Some(Problem::new(Kind::BadRequest, format!("{detail}. See docs/data/websocket.md")))
             }
             Self::TooLarge => {
-                let detail = "a frame can have at most 16 KiB: shorten the filter or the other options of `subscribe`";
+                let detail = "a frame can have at most 48 KiB: shorten the filter or the other options of `subscribe`";
                 Some(Problem::new(Kind::BodyTooLarge, detail))
             }
             _ => None,
@@ -91,7 +91,7 @@ impl End {
         let (code, reason) = match self {
             Self::Left => return None,
             Self::Stopping => (1001, "the node stops"),
-            Self::TooLarge => (1009, "a message can have at most 16 KiB"),
+            Self::TooLarge => (1009, "a message can have at most 48 KiB"),
             Self::BadFrame(_) => (CLOSE_BAD_FRAME, "invalid frame"),
             Self::BadToken => (CLOSE_BAD_TOKEN, "the token expired or was revoked"),
             Self::Silent => (CLOSE_TIMEOUT, "the client did not answer a ping"),
@@ -125,8 +125,8 @@ impl Link {
     pub async fn new(stream: Arc<Stream>, unread: Vec<u8>, timeout: Duration) -> Self {
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BYTES)
-            .write_buffer_size(0)
-            .max_write_buffer_size(2 * FRAGMENT_BYTES)
+            .write_buffer_size(FRAGMENT_BYTES)
+            .max_write_buffer_size(3 * FRAGMENT_BYTES)
             .max_message_size(Some(MESSAGE_BYTES_MAX))
             .max_frame_size(Some(MESSAGE_BYTES_MAX));
         let io = Io { stream, unpaid_bytes: 0 };
@@ -160,10 +160,16 @@ impl Link {
     }
 
     pub async fn send(&mut self, frame: &ServerFrame) -> Result<(), End> {
-        self.send_text(wire::text(frame), false).await
+        self.feed_text(wire::text(frame), false).await?;
+        self.flush().await
     }
 
-    pub async fn send_text(&mut self, text: String, accepts_gzip: bool) -> Result<(), End> {
+    pub async fn flush(&mut self) -> Result<(), End> {
+        Ok(timeout(self.timeout, self.socket.flush()).await.map_err(|_| End::Slow)??)
+    }
+
+    /// The end of the message can stay in the buffer until [`Link::flush`], so that small messages share a write.
+    pub async fn feed_text(&mut self, text: String, accepts_gzip: bool) -> Result<(), End> {
         let (mut kind, mut rest) = match accepts_gzip && text.len() >= gzip::BYTES_MIN {
             true => (Data::Binary, Box::pin(gzip::compress(text.into())).await.map_err(|_| End::Stopping)?),
             false => (Data::Text, Bytes::from(text)),
@@ -173,7 +179,7 @@ impl Link {
             while !rest.is_empty() {
                 let fragment = rest.split_to(rest.len().min(FRAGMENT_BYTES));
                 let frame = Message::Frame(Frame::message(fragment, OpCode::Data(kind), rest.is_empty()));
-                timeout(self.timeout, self.socket.send(frame)).await.map_err(|_| End::Slow)??;
+                timeout(self.timeout, self.socket.feed(frame)).await.map_err(|_| End::Slow)??;
                 kind = Data::Continue;
             }
             Ok(())

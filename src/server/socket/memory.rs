@@ -1,4 +1,5 @@
-//! Limits the memory of the events that wait to be sent. Each subscription has at most one such event.
+//! Limits the memory of the events that wait to be sent. Each subscription has at most one such event, after up to
+//! [`SMALL_BYTES`] of small ones.
 
 use std::sync::Arc;
 
@@ -6,7 +7,7 @@ use futures::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// An event up to this size needs no reservation. So no slow client can delay the small events of others.
-const SMALL_BYTES: usize = 4 << 10;
+pub(super) const SMALL_BYTES: usize = 4 << 10;
 /// The larger events of one connection share this memory. An event that exceeds it takes all of it.
 const CONNECTION_BYTES: usize = 256 << 10;
 /// Events up to this size have their own pool. So a few slow readers of huge documents cannot delay them.

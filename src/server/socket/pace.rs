@@ -51,6 +51,11 @@ impl StateEvents {
         Self(begins_with_state.then_some(0))
     }
 
+    /// True if the next event comes without a change.
+    pub fn has_more(&self) -> bool {
+        self.0.is_some()
+    }
+
     pub fn count(&mut self, event: &SubscriptionEvent) {
         self.0 = match event {
             SubscriptionEvent::Gap { .. } => Some(0),

@@ -15,7 +15,7 @@ use tokio_tungstenite::tungstenite::Message;
 use super::backlog::Backlog;
 use super::link::{End, Link, error_frame};
 use super::memory::Memory;
-use super::subscription::{Outgoing, Subscriber, Subscription};
+use super::subscription::{Outgoing, Subscriber, Subscription, Unsent};
 use crate::http::caller::Caller;
 use crate::http::permits::Permit;
 use crate::http::problem::{Kind, Problem};
@@ -36,7 +36,7 @@ pub(super) struct Session {
     subscriptions: Vec<Running>,
     next_key: u64,
     outbox: mpsc::Receiver<Box<Outgoing>>,
-    /// The next event, while the window is full. The `Arc` counts this connection as waiting in the metrics.
+    /// The next events, while the window is full. The `Arc` counts this connection as waiting in the metrics.
     waiting: Option<(Box<Outgoing>, Arc<()>)>,
     window: Window,
     heard: Instant,
@@ -195,31 +195,43 @@ impl Session {
         Ok(())
     }
 
-    /// Sends an event, or keeps it until the window has room.
-    async fn deliver(&mut self, outgoing: Box<Outgoing>) -> Result<(), End> {
+    /// Sends events, and keeps those for which the window has no room.
+    async fn deliver(&mut self, mut outgoing: Box<Outgoing>) -> Result<(), End> {
         // The client may have unsubscribed.
         let Some(index) = self.subscriptions.iter().position(|running| running.key == outgoing.key) else {
             return Ok(());
         };
-        if self.window.bytes >= WINDOW_BYTES {
-            self.waiting = Some((outgoing, self.subscriber.api.sockets.waiting.clone()));
-            return Ok(());
-        }
-        self.check_token()?;
-        match outgoing.content {
-            Ok(mut unsent) => {
-                let seq = self.window.sent() + 1;
-                let text = unsent.take_text(seq);
-                self.subscriptions[index].pause = unsent.take_pause().map(|pause| (seq, pause));
-                self.window.push(text.len());
-                self.subscriber.api.sockets.events.fetch_add(1, Ordering::Relaxed);
-                self.link.send_text(text, unsent.gzip).await
+        if !self.window.is_full() {
+            self.check_token()?;
+            match &mut outgoing.content {
+                Ok(unsent) => {
+                    self.send_events(index, unsent).await?;
+                    if unsent.is_empty() {
+                        return Ok(());
+                    }
+                }
+                Err(problem) => {
+                    let sub = self.subscriptions.remove(index).sub.clone();
+                    return self.link.send(&error_frame(Some(sub), problem)).await;
+                }
             }
-            Err(problem) => {
-                let sub = self.subscriptions.remove(index).sub.clone();
-                self.link.send(&error_frame(Some(sub), &problem)).await
-            }
+            outgoing.since = Instant::now();
         }
+        self.waiting = Some((outgoing, self.subscriber.api.sockets.waiting.clone()));
+        Ok(())
+    }
+
+    /// Sends events of the subscription at `index` until the window is full.
+    async fn send_events(&mut self, index: usize, unsent: &mut Unsent) -> Result<(), End> {
+        while !self.window.is_full() {
+            let seq = self.window.sent() + 1;
+            let Some(text) = unsent.take_text(seq) else { break };
+            self.subscriptions[index].pause = unsent.take_pause().map(|pause| (seq, pause));
+            self.window.push(text.len());
+            self.subscriber.api.sockets.events.fetch_add(1, Ordering::Relaxed);
+            self.link.feed_text(text, unsent.gzip).await?;
+        }
+        self.link.flush().await
     }
 
     async fn look(&mut self) -> Result<(), End> {
@@ -262,6 +274,10 @@ struct Window {
 impl Window {
     fn sent(&self) -> u64 {
         self.acknowledged + self.lens.len() as u64
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= WINDOW_BYTES
     }
 
     fn push(&mut self, len: usize) {

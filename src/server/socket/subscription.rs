@@ -1,13 +1,15 @@
-//! One subscription. Its task builds one event at a time, and hands it to the connection.
+//! One subscription. Its task builds one event at a time, and hands it to the connection. The small events of an initial
+//! state go in groups, which share that step and a write to the socket.
 //!
 //! The task never pauses in the middle of a step of its watch. Such a step can hold one of the node's turns for
 //! searches, and a slow client would then block the watches of others.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::{EVENT_BYTES_MAX, ServerFrame, Subscribe, SubscriptionEvent, event_too_large};
-use folkmoot_node::SessionToken;
+use folkmoot_node::{Position, SessionToken};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -16,8 +18,9 @@ use tokio::time::Instant;
 use super::backlog::Backlog;
 use super::delta::Deltas;
 use super::feed::{Events, Feed};
-use super::memory::{Memory, Reservation};
+use super::memory::{Memory, Reservation, SMALL_BYTES};
 use super::pace::StateEvents;
+use crate::changes::PreparedEvent;
 use crate::http::caller::Caller;
 use crate::http::permits::Permit;
 use crate::http::problem::{Kind, Problem, bad_clock};
@@ -40,7 +43,7 @@ pub(super) struct Subscriber {
     pub outbox: mpsc::Sender<Box<Outgoing>>,
 }
 
-/// An event, or the problem that ended a subscription.
+/// Events, or the problem that ended a subscription.
 pub(super) struct Outgoing {
     /// Identifies the subscription. A client can reuse a `sub`, but a connection never reuses a key.
     pub key: u64,
@@ -48,20 +51,25 @@ pub(super) struct Outgoing {
     pub content: Result<Unsent, Problem>,
 }
 
-/// An event that has no sequence number yet. Its subscription builds the next event when this value is dropped.
+/// Events that have no sequence numbers yet. Their subscription builds the next event when this value is dropped.
 pub(super) struct Unsent {
-    text: String,
+    texts: VecDeque<String>,
     pub gzip: bool,
-    _memory: Reservation,
+    _memory: Option<Reservation>,
     done: Option<oneshot::Sender<()>>,
     is_of_inbox: bool,
 }
 
 impl Unsent {
-    /// Takes the text out. Keep this value until the text is sent.
-    pub fn take_text(&mut self, seq: u64) -> String {
-        self.text.replace_range(BEFORE_SEQ.len()..=BEFORE_SEQ.len(), &seq.to_string());
-        std::mem::take(&mut self.text)
+    /// Takes the next text out. Keep this value until the text is sent.
+    pub fn take_text(&mut self, seq: u64) -> Option<String> {
+        let mut text = self.texts.pop_front()?;
+        text.replace_range(BEFORE_SEQ.len()..=BEFORE_SEQ.len(), &seq.to_string());
+        Some(text)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.texts.is_empty()
     }
 
     /// For the event of an inbox, returns a value that pauses the subscription. Keep it until the client acknowledges
@@ -77,14 +85,26 @@ pub(super) struct Subscription {
     sub: String,
     feed: Feed,
     events: Events,
-    /// The position of the last event that was handed to the connection.
+    /// The events that wait for the rest of their group.
+    group: VecDeque<String>,
+    /// The position of the last event that was put into a group.
     position: String,
     /// The clock that the client subscribed with. It tells which writes are the client's own.
     clock: SessionToken,
+    /// The clock of the last event of `group`.
+    group_clock: Option<EventClock>,
     state_events: StateEvents,
     deltas: Option<Deltas>,
     gzip: bool,
     _watches: Vec<Permit>,
+}
+
+/// The members of an event that tell its clock.
+struct EventClock {
+    /// The clock covers all changes up to this position of the node.
+    covered: Position,
+    text: String,
+    dropped: Option<String>,
 }
 
 impl Subscription {
@@ -108,7 +128,21 @@ impl Subscription {
         let state_events = StateEvents::new(since.is_none());
         let deltas = request.deltas.then(|| Deltas::new(api.sockets.deltas.clone()));
         let Subscribe { sub, gzip, .. } = request;
-        Ok(Self { subscriber, key, sub, feed, events, position, clock, state_events, deltas, gzip, _watches })
+        Ok(Self {
+            subscriber,
+            key,
+            sub,
+            feed,
+            events,
+            group: VecDeque::new(),
+            position,
+            clock,
+            group_clock: None,
+            state_events,
+            deltas,
+            gzip,
+            _watches,
+        })
     }
 
     /// Runs until the subscription fails, and then tells the connection.
@@ -122,6 +156,7 @@ impl Subscription {
         };
         // The node can free the watch now, even if the client is slow.
         self.events = futures::stream::empty().boxed();
+        self.send_group(None).await;
         self.hand_over(Err(problem)).await;
     }
 
@@ -133,29 +168,48 @@ impl Subscription {
         let (position, text) = next?;
         let len = text.len();
         let memory = &self.subscriber.memory;
-        let Some(_memory) = reserved.filter(|reserved| reserved.len >= len).or_else(|| memory.try_reserve(len)) else {
+        let Some(reserved) = reserved.filter(|reserved| reserved.len >= len).or_else(|| memory.try_reserve(len)) else {
             drop(text);
+            self.send_group(None).await;
             // The document can grow during the wait.
-            let reserved = memory.reserve(len + len / 8).await;
+            let reserved = self.subscriber.memory.reserve(len + len / 8).await;
             (_, self.events) = resume(&self.subscriber, &self.feed, Some(&self.position))?;
             return Ok(Some(reserved));
         };
-        let (done, is_done) = oneshot::channel();
-        let is_of_inbox = matches!(self.feed, Feed::Messages(_));
         if let Some((_, reached)) = self.subscriber.backlog.lock().inboxes.get_mut(&self.key) {
             reached.clone_from(&position);
         }
         self.position = position;
         self.deltas.iter_mut().for_each(Deltas::on_sent);
-        self.hand_over(Ok(Unsent { text, gzip: self.gzip, _memory, done: Some(done), is_of_inbox })).await;
-        let _ = is_done.await;
+        self.group.push_back(text);
+        let has_room = self.group.iter().map(String::len).sum::<usize>() < SMALL_BYTES;
+        if !has_room || !self.state_events.has_more() || self.is_of_inbox() {
+            self.send_group(Some(reserved)).await;
+        }
         self.subscriber.api.sockets.pace.wait(&self.state_events).await;
         Ok(None)
     }
 
+    /// Waits until the connection has sent the group. Only its last event can be large enough to need `_memory`.
+    async fn send_group(&mut self, _memory: Option<Reservation>) {
+        self.group_clock = None;
+        let texts = std::mem::take(&mut self.group);
+        if texts.is_empty() {
+            return;
+        }
+        let (done, is_done) = oneshot::channel();
+        let unsent = Unsent { texts, gzip: self.gzip, _memory, done: Some(done), is_of_inbox: self.is_of_inbox() };
+        self.hand_over(Ok(unsent)).await;
+        let _ = is_done.await;
+    }
+
+    fn is_of_inbox(&self) -> bool {
+        matches!(self.feed, Feed::Messages(_))
+    }
+
     /// Returns the position and the text of the next event.
     async fn next(&mut self) -> Result<(String, String), Problem> {
-        let mut event = loop {
+        let mut prepared = loop {
             match self.events.next().await {
                 Some(Ok(event)) => break event,
                 Some(Err(problem)) if self.feed.restarts_after(&problem) => {
@@ -168,19 +222,14 @@ impl Subscription {
                 }
             }
         };
-        self.state_events.count(&event);
-        // The clock is read after the event, so it covers the event.
-        let position = event.position().to_owned();
-        let node = &self.subscriber.api.node;
-        let mut clock = self.clock.clone();
-        clock.merge(&node.token());
-        node.compact(&mut clock);
-        let clock_dropped = clock.dropped().map(|dropped| dropped.to_string());
-        let clock = clock.to_string();
+        self.state_events.count(&prepared.event);
+        let position = prepared.event.position().to_owned();
+        let (clock, clock_dropped) = self.read_clock();
         let sub = self.sub.clone();
-        let delta = self.deltas.as_mut().and_then(|deltas| deltas.encode(&mut event));
+        let delta = self.deltas.as_mut().and_then(|deltas| deltas.encode(&mut prepared));
+        let PreparedEvent { event, document } = prepared;
         let frame = ServerFrame::Event { seq: 0, sub, clock, clock_dropped, delta, event: Box::new(event) };
-        let mut text = wire::text(&frame);
+        let mut text = PreparedEvent::complete(document.as_ref(), wire::text(&frame));
         // Leave room for the digits of `seq`, and no more.
         let len = text.len() + 20;
         // Some libraries drop the connection at a huge message, and hide the reason. Their client would never stop.
@@ -194,6 +243,20 @@ impl Subscription {
         }
         text.shrink_to(len);
         Ok((position, text))
+    }
+
+    /// Returns `clock` and `clock_dropped` for an event. Call this after the event was read, so that the clock covers it.
+    fn read_clock(&mut self) -> (String, Option<String>) {
+        let node = &self.subscriber.api.node;
+        let covered = node.newest_position();
+        self.group_clock.take_if(|clock| clock.covered != covered);
+        let EventClock { text, dropped, .. } = self.group_clock.get_or_insert_with(|| {
+            let mut clock = self.clock.clone();
+            clock.merge(&node.token());
+            node.compact(&mut clock);
+            EventClock { covered, text: clock.to_string(), dropped: clock.dropped().map(|dropped| dropped.to_string()) }
+        });
+        (text.clone(), dropped.clone())
     }
 
     async fn hand_over(&mut self, content: Result<Unsent, Problem>) {
@@ -216,5 +279,5 @@ fn after_gap(subscriber: &Subscriber, feed: &Feed) -> Result<(String, Events), P
     let detail = "this node cannot continue after the last position: it is too old, or is from another node, an \
                   earlier run, other options or another token. The current state follows";
     let gap = SubscriptionEvent::Gap { detail: detail.to_owned(), position: start };
-    Ok((String::new(), futures::stream::iter([Ok(gap)]).chain(events).boxed()))
+    Ok((String::new(), futures::stream::iter([Ok(gap.into())]).chain(events).boxed()))
 }

@@ -10,7 +10,7 @@ use folkmoot_node::{Moment, Node, Position};
 use futures::StreamExt;
 
 use super::feed::Events;
-use crate::changes::{self, KEEP_ALIVE};
+use crate::changes::{self, KEEP_ALIVE, PreparedEvent};
 use crate::http::caller::Caller;
 use crate::http::problem::{Kind, Problem, bad_position};
 use crate::http::serve::Api;
@@ -54,12 +54,12 @@ impl Watch {
         let events = async_stream::stream! {
             // The start can be in the middle of a transaction, so it is no mark.
             if !marks {
-                yield Ok(SubscriptionEvent::synced(start.to_string()));
+                yield Ok(PreparedEvent::from(SubscriptionEvent::synced(start.to_string())));
             }
             loop {
                 let newest = node.newest_position();
                 yield match tokio::time::timeout(KEEP_ALIVE, changes.next()).await {
-                    Err(_) => Ok(SubscriptionEvent::synced(newest.to_string())),
+                    Err(_) => Ok(SubscriptionEvent::synced(newest.to_string()).into()),
                     Ok(Some(change)) => change.map(|(_, event)| event).map_err(Problem::from),
                     Ok(None) => break,
                 };
@@ -83,7 +83,8 @@ impl Watch {
             };
             // The node may have dropped old history while the client was away.
             if start.sent.is_none() || !coverage.complete {
-                yield SubscriptionEvent::Replay(Replay { coverage, position: position(first, skipped) });
+                let replay = Replay { coverage, position: position(first, skipped) };
+                yield PreparedEvent::from(SubscriptionEvent::Replay(replay));
             }
             let mut time = first;
             let mut count = 0;

@@ -5,6 +5,7 @@ pub mod broken;
 pub mod health;
 pub mod huge_pages;
 pub mod kubernetes;
+mod large_requests;
 pub mod log;
 pub mod memory;
 pub mod ownership;

@@ -79,3 +79,28 @@ async fn a_count_tells_a_string_from_the_value_that_it_looks_like() {
     let counted = cluster[0].cli(&["ls", "things", "--count-by", "v"]).await;
     assert_eq!(counted.ok(), "null\t1\n4\t1\n\"4\"\t1\nfour\t1\n\"null\"\t1\n");
 }
+
+#[tokio::test]
+async fn delimiters_give_one_document_of_each_folder_and_leave_the_others_unread() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let large = (100..400).flat_map(|n| [format!("a/{n}"), format!("b/x/{n}")]);
+    let ids = large.chain(["a", "a/\u{10ffff}z", "b/=1", "b/=2", "b/y/1", "c"].map(str::to_owned));
+    let put = |id: String| json!({"op": "put", "collection": "files", "fields": {"late": id.ends_with('9')}, "id": id});
+    http.ask("POST", "/v1/batch", &[], json!({"writes": ids.map(put).collect::<Vec<_>>()})).await.ok();
+
+    for (query, expected, examined) in [
+        ("delimiters=/", "a a/100 b/=1 c", 4),
+        ("delimiters=/&prefix=b/", "b/=1 b/=2 b/x/100 b/y/1", 4),
+        ("delimiters=/%3D&prefix=b/", "b/=1 b/x/100 b/y/1", 3),
+        ("delimiters=/&where=late", "a/109 b/x/109", 24),
+        ("delimiters=/&limit=2", "a a/100", 3),
+        ("delimiters=/&after=a/100", "b/=1 c", 2),
+    ] {
+        let page = http.get(&format!("/v1/docs/files?explain=true&{query}")).await.ok();
+        let found: Vec<_> = page["items"].as_array().unwrap().iter().map(|item| item["id"].as_str().unwrap()).collect();
+        assert_eq!(found.join(" "), expected, "{query}");
+        assert_eq!(page["explain"]["examined"], examined, "{query}");
+    }
+    http.get("/v1/docs/files?delimiters=/&sort=late").await.refused(400, "bad-parameter");
+}

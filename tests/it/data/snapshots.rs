@@ -6,7 +6,7 @@ use folkmoot_client::{Change, Client};
 use folkmoot_contract::Durability;
 use folkmoot_core::query::Filter;
 use folkmoot_node::data::filtered::FilterEvents;
-use folkmoot_node::data::watch::{WatchExtras, WatchItem, overflow_ring, watch_names_where};
+use folkmoot_node::data::watch::{WatchExtras, overflow_ring, watch_names_where};
 use folkmoot_node::{DocumentWrite, FilterEvent, Node, WatchEvent, WriteBody};
 use futures::StreamExt;
 use serde_json::{Value, json};
@@ -250,12 +250,12 @@ async fn a_plain_watch_gets_to_a_mark_although_the_writes_outrun_its_reader() {
     let mut copy = BTreeMap::new();
     let mut marks = 0;
     for n in 0..30 {
-        match items.next().await.unwrap() {
-            WatchItem::Event(WatchEvent::Change(change)) => {
+        match items.next().await.unwrap().into_event() {
+            Some(WatchEvent::Change(change)) => {
                 copy.insert(change.address.id().to_owned(), change.document.unwrap().view.fields["n"].clone());
             }
-            WatchItem::Event(other) => panic!("{other:?}"),
-            WatchItem::Mark(_) => {
+            Some(other) => panic!("{other:?}"),
+            None => {
                 assert_eq!(copy.get("a"), copy.get("b"));
                 marks += 1;
             }

@@ -8,17 +8,21 @@
 //! |---|---|
 //! | `stream` | opens and resumes a watch. Start reading here |
 //! | `session` | chooses the next document to check |
+//! | `router` | tells a watch of those changes only that may concern its filter |
 //! | `mirror` | the documents that the reader holds, and how to undo the last events |
 //! | `sessions` | keeps broken watches for a while, within a memory limit |
 
 mod mirror;
+mod router;
 mod session;
 mod sessions;
 mod stream;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use router::Routers;
 pub use session::FilteredWatchSpec;
 pub use sessions::WATCHED_MAX;
 pub(crate) use sessions::{WatchSessions, forget_idle_sessions};
+pub(super) use stream::watch_resolved;
 pub use stream::{FilterEvent, FilterEvents, watch_filtered};

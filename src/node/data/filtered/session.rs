@@ -1,8 +1,9 @@
 //! The state of one filtered watch. It chooses the next document to check, and compares it with the *mirror*, which
 //! records what the reader was sent. Each difference becomes an event.
 //!
-//! Usually the node's ring buffer of recent changes names the documents to check. A scan checks all documents instead:
-//! at the start, after the ring has dropped a change, and after a schema or a policy has changed.
+//! Usually the node's ring buffer of recent changes names the documents to check, or the [router](super::router) does. A
+//! scan checks all documents instead: at the start, after the ring has dropped a change, and after a schema or a policy
+//! has changed.
 //!
 //! Each check reads the document as it is now. Only before the event `synced` does the watch read
 //! [copies from one state](crate::data::marks).
@@ -20,12 +21,15 @@ use folkmoot_core::query::Filter;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::mirror::{MemoryCharge, ReaderMirror};
+use super::router::ChangeSource;
 use super::stream::FilterEvent;
 use crate::data::DataNode;
 use crate::data::find::{WithDefaults, WithFormerNames};
 use crate::data::marks::PendingCopies;
+use crate::data::shared_reads::{SharedDocument, read_alone, read_changed};
 use crate::data::snapshot::{PAGES_AT_ONCE, walk};
 use crate::data::watch::{PendingChanges, WatchRegistration};
+use crate::runtime::recent::RingCursor;
 use crate::runtime::replica_lock::block_in_place;
 use crate::runtime::ring::document_of;
 use crate::{ResolvedDocument, WatchError};
@@ -56,7 +60,7 @@ pub struct FilteredWatchSpec {
 }
 
 impl FilteredWatchSpec {
-    fn is_wanted(&self, name: &str) -> bool {
+    pub(super) fn is_wanted(&self, name: &str) -> bool {
         self.names.matches(name) && (self.may_read)(name)
     }
 }
@@ -81,8 +85,8 @@ pub(super) struct WatchSession {
     /// The copies have not fitted into the memory, and the watch tries again at this position of the ring.
     copy_from: u64,
     scan: ScanPhase,
-    /// The position in the ring.
-    ring_position: u64,
+    /// The watch has checked all changes up to this place in the ring, apart from the due documents.
+    cursor: RingCursor,
     /// See [`Schemas::rule_changes`](folkmoot_core::engine::schemas::Schemas::rule_changes). `None` if a scan must start.
     rule_changes: Option<u64>,
     /// Counts how often the watch was resumed. Only the last stream may continue.
@@ -99,14 +103,17 @@ enum ScanPhase {
     Mirror(Option<Arc<str>>),
     /// Finds the documents that have entered.
     Collection(Option<Arc<str>>),
+    /// Checks the documents of the last search.
+    Rest,
     Done,
 }
 
+type SharedEvent = FilterEvent<Arc<SharedDocument>>;
+
 /// The result of one step of a filtered watch, which tells its stream what to do next.
-#[expect(clippy::large_enum_variant, reason = "most values are events, and none is stored")]
 pub(super) enum WatchStepOutcome {
     /// An event and its number.
-    Event(u64, FilterEvent),
+    Event(u64, SharedEvent),
     /// The session needs the next matching names after this one. See [`WatchSession::on_search_result`].
     Search(Option<Arc<str>>),
     /// There is more to check.
@@ -126,7 +133,7 @@ impl WatchSession {
             copies: None,
             copy_from: 0,
             scan: ScanPhase::Done,
-            ring_position: 0,
+            cursor: RingCursor::at(0),
             rule_changes: None,
             resumes: 0,
             steps: 0,
@@ -158,7 +165,7 @@ impl WatchSession {
     }
 
     /// Checks documents until there is an event.
-    pub fn advance(&mut self, node: &DataNode, open: &WatchRegistration) -> Result<WatchStepOutcome, WatchError> {
+    pub fn advance(&mut self, node: &DataNode, source: &ChangeSource) -> Result<WatchStepOutcome, WatchError> {
         let start = Instant::now();
         let rule_changes = Some(node.inner.replica.read().schemas().rule_changes());
         if self.copies.is_none() && std::mem::replace(&mut self.rule_changes, rule_changes) != rule_changes {
@@ -167,7 +174,7 @@ impl WatchSession {
         while start.elapsed() < BUSY_MAX {
             if let Some(name) = self.due.front().cloned() {
                 // After an error, the name stays due for a reader that resumes.
-                let event = self.check(node, name)?;
+                let event = self.check(node, source, name)?;
                 self.due.pop_front();
                 let Some((number, event)) = event else { continue };
                 return Ok(WatchStepOutcome::Event(number, event));
@@ -177,15 +184,22 @@ impl WatchSession {
                     self.due.back().map_or(ScanPhase::Collection(None), |last| ScanPhase::Mirror(Some(last.clone())));
             } else if let ScanPhase::Collection(after) = &self.scan {
                 return Ok(WatchStepOutcome::Search(after.clone()));
+            } else if let ScanPhase::Rest = &self.scan {
+                self.scan = ScanPhase::Done;
             } else if self.copies.take().is_some() {
                 let number = self.mirror.mark_synced();
                 return Ok(WatchStepOutcome::Event(number, FilterEvent::Synced { documents: self.mirror.len() }));
-            } else if !self.mirror.is_synced() && self.ring_position >= self.copy_from {
-                self.copy_pending(node, open);
+            } else if !self.mirror.is_synced() && self.cursor.position >= self.copy_from {
+                self.copy_pending(node, &source.registration);
+            } else if let Some(names) = source.take_routed(node, &self.mirror, &mut self.cursor)? {
+                if names.is_empty() {
+                    return Ok(WatchStepOutcome::Idle);
+                }
+                self.due.extend(names);
             } else {
-                match open.next_document(&mut self.ring_position) {
+                match source.registration.next_to_read(&mut self.cursor) {
                     Ok(Some(name)) => self.due.push_back(name),
-                    Ok(None) if self.mirror.is_synced() => return Ok(WatchStepOutcome::Idle),
+                    Ok(None) if self.mirror.is_synced() && !source.is_routed() => return Ok(WatchStepOutcome::Idle),
                     Ok(None) => {}
                     Err(_) => self.start_scan(node),
                 }
@@ -196,7 +210,7 @@ impl WatchSession {
 
     /// Copies the documents in which the mirror may differ from the present state, and makes them due.
     fn copy_pending(&mut self, node: &DataNode, open: &WatchRegistration) {
-        let PendingChanges { entries, mut snapshot, position } = open.pending(self.ring_position);
+        let PendingChanges { entries, mut snapshot, position } = open.pending(self.cursor.position);
         let rule_changes = Some(snapshot.rules.rule_changes());
         let mut names = Vec::new();
         match entries.ok().filter(|_| rule_changes == self.rule_changes) {
@@ -215,7 +229,7 @@ impl WatchSession {
         self.copies = PendingCopies::of(node, snapshot, &names);
         if self.copies.is_some() {
             self.due = names.into();
-            self.ring_position = position;
+            self.cursor = RingCursor::at(position);
             self.rule_changes = rule_changes;
         } else if rule_changes == self.rule_changes {
             self.copy_from = position;
@@ -228,25 +242,31 @@ impl WatchSession {
     /// Starts a scan of all documents. The position in the ring is taken first, so the ring has every change that the
     /// scan may miss.
     fn start_scan(&mut self, node: &DataNode) {
-        self.ring_position = node.inner.ring.newest_position();
+        self.cursor = RingCursor::at(node.inner.ring.newest_position());
         self.scan = ScanPhase::Mirror(None);
     }
 
     /// Takes the result of a [`WatchStepOutcome::Search`].
     pub fn on_search_result(&mut self, names: Vec<Arc<str>>, next: Option<Arc<str>>) {
-        self.scan = next.map_or(ScanPhase::Done, |next| ScanPhase::Collection(Some(next)));
+        self.scan = next.map_or(ScanPhase::Rest, |next| ScanPhase::Collection(Some(next)));
         self.due.extend(names.into_iter().filter(|name| self.mirror.hash_of(name).is_none()));
     }
 
     /// Compares a document with the mirror. If they differ, records and returns an event.
-    fn check(&mut self, node: &DataNode, name: Arc<str>) -> Result<Option<(u64, FilterEvent)>, WatchError> {
+    fn check(
+        &mut self,
+        node: &DataNode,
+        source: &ChangeSource,
+        name: Arc<str>,
+    ) -> Result<Option<(u64, SharedEvent)>, WatchError> {
         let filter = &self.interest.filter;
         let is_wanted = self.interest.is_wanted(&name);
         let Some(address) = Address::parse(&name).ok().filter(|_| is_wanted) else { return Ok(None) };
         let id = address.id().to_owned();
         let document = match &self.copies {
             Some(copies) => copies.read(node, &name)?,
-            None => node.read(&address)?.document,
+            None if matches!(self.scan, ScanPhase::Done) => read_changed(node, &address)?,
+            None => read_alone(node, &address)?,
         };
         let deleted = document.is_none();
         let spent = StepBudget::default();
@@ -258,10 +278,10 @@ impl WatchSession {
             };
             filter.test_within(&WithDefaults(&WithFormerNames(&fields, &schema)), &spent)
         };
-        let document = document.filter(|resolved| test(resolved) == Ok(true));
+        let document = document.filter(|shared| test(&shared.resolved) == Ok(true));
         self.steps = spent.used_steps().max(self.steps * 7 / 8);
         let before = self.mirror.hash_of(&name);
-        let hash = document.as_ref().map(hash_of);
+        let hash = document.as_ref().map(|shared| *shared.hash.get_or_init(|| hash_of(&shared.resolved)));
         let event = match document {
             _ if before == hash => return Ok(None),
             None => FilterEvent::Leave { id, deleted },
@@ -269,6 +289,11 @@ impl WatchSession {
             Some(document) if node.state.filtered.make_room(self.mirror.len()) => FilterEvent::Enter { id, document },
             Some(_) => return Err(WatchError::TooLarge),
         };
+        if before.is_none() {
+            source.on_entered(&name);
+        } else if hash.is_none() {
+            source.on_left(&name);
+        }
         if self.interest.marks {
             self.mirror.mark_unsynced();
         }

@@ -15,7 +15,7 @@ use crate::WatchError;
 use crate::data::DataNode;
 use crate::runtime::ring::WATCHES_MAX;
 
-/// All filtered watches of a node can hold this many documents together. Each takes about 50 bytes and a name.
+/// All filtered watches of a node can hold this many documents together. Each takes 50 to 100 bytes and a name.
 pub const WATCHED_MAX: usize = 4_000_000;
 /// A watch with this many documents is large. Large watches leave an eighth of [`WATCHED_MAX`] to the others.
 const LARGE_DOCUMENTS: usize = 10_000;
@@ -145,10 +145,11 @@ impl WatchSessions {
     }
 }
 
-/// Runs until the node stops.
+/// Also frees the documents that watches have read. Runs until the node stops.
 pub(crate) async fn forget_idle_sessions(node: DataNode) {
     let mut due = tokio::time::interval(IDLE_TIME_MAX / 10);
     while node.tick(&mut due).await {
         while node.state.filtered.forget_oldest(|_, idle| idle > IDLE_TIME_MAX) {}
+        node.state.shared_reads.clear();
     }
 }

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::query::Filter;
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 
+use super::router::ChangeSource;
 use super::session::{FilteredWatchSpec, NAMES_AT_ONCE, WatchSession, WatchStepOutcome};
 use super::sessions::SessionHandle;
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
 use crate::data::find::{matching_names, run_on_watch_thread};
-use crate::data::watch::WatchRegistration;
-use crate::runtime::watchers::WatchInterest;
+use crate::data::shared_reads::SharedDocument;
 use crate::{Position, ResolvedDocument, WatchError};
 
 /// An event of a filtered watch. The events of one document are `Enter`, any number of `Update`, and `Leave`. Then it
@@ -55,7 +55,7 @@ pub enum FilterEvent<T = ResolvedDocument> {
 
 /// The stream of a filtered watch. Each event comes with the position from which the watch can be resumed. The stream
 /// ends after an error, or if another stream resumes the watch.
-pub type FilterEvents = BoxStream<'static, Result<(Position, FilterEvent), WatchError>>;
+pub type FilterEvents<T = ResolvedDocument> = BoxStream<'static, Result<(Position, FilterEvent<T>), WatchError>>;
 
 impl<T> FilterEvent<T> {
     /// Converts the document of the event. `convert` also gets its id.
@@ -89,14 +89,25 @@ impl FilteredWatchSpec {
     }
 }
 
-/// Like [`Node::watch_where`]. Also returns the position before the first event.
+/// See [`Node::watch_where`].
+pub(in crate::data) fn watch_resolved(
+    node: &DataNode,
+    interest: &FilteredWatchSpec,
+    since: Option<Position>,
+) -> Result<FilterEvents, WatchError> {
+    let (_, events) = watch_filtered(node, interest, since)?;
+    Ok(events.map_ok(|(position, event)| (position, event.map(|_, shared| shared.into_resolved()))).boxed())
+}
+
+/// Like [`Node::watch_where`], with documents that other watches share. Also returns the position before the first
+/// event.
 pub fn watch_filtered(
     node: &DataNode,
     interest: &FilteredWatchSpec,
     since: Option<Position>,
-) -> Result<(Position, FilterEvents), WatchError> {
+) -> Result<(Position, FilterEvents<Arc<SharedDocument>>), WatchError> {
     node.check_has_data()?;
-    let open = Arc::new(WatchRegistration::new(node, &interest.prefix, WatchInterest::DocumentsAndRules)?);
+    let source = Arc::new(ChangeSource::new(node, interest)?);
     let weight = node.state.filtered.charge_filter(&interest.filter)?;
     let (reader, resumes) = match since {
         None => (SessionHandle::register(node, WatchSession::new(node, interest.clone(), weight.clone())), 0),
@@ -107,7 +118,7 @@ pub fn watch_filtered(
     let events = async_stream::try_stream! {
         // A resumed stream has its own copy of the filter.
         let _weight = weight;
-        while let Some(progress) = advance(&reader, &open, resumes, &interest.filter).await {
+        while let Some(progress) = advance(&reader, &source, resumes, &interest.filter).await {
             reader.node.supervisor().check_intact()?;
             match progress? {
                 WatchStepOutcome::Event(count, event) => yield (Position { run: reader.id, count }, event),
@@ -118,7 +129,7 @@ pub fn watch_filtered(
                     with_session(&reader.session, resumes, |session| session.on_search_result(names, next));
                 }
                 WatchStepOutcome::Busy => tokio::task::yield_now().await,
-                WatchStepOutcome::Idle => open.changed().await,
+                WatchStepOutcome::Idle => source.registration.changed().await,
             }
         }
         reader.node.supervisor().check_intact()?;
@@ -148,13 +159,13 @@ fn with_session<R>(
 /// Costly watches have their own queue, so that they cannot delay cheap ones.
 async fn advance(
     reader: &SessionHandle,
-    open: &Arc<WatchRegistration>,
+    source: &Arc<ChangeSource>,
     resumes: u64,
     filter: &Filter,
 ) -> Option<Result<WatchStepOutcome, WatchError>> {
     let session = reader.session.clone();
-    let open = open.clone();
-    let step = move |node: &DataNode| with_session(&session, resumes, |session| session.advance(node, &open));
+    let source = source.clone();
+    let step = move |node: &DataNode| with_session(&session, resumes, |session| session.advance(node, &source));
     if filter.is_native() {
         return step(&reader.node);
     }

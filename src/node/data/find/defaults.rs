@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use folkmoot_core::document::Schema;
+use folkmoot_core::document::{KeyLookup, Schema};
 use folkmoot_core::query::{FieldPath, FieldSource};
 use folkmoot_fleet::tasks;
 use folkmoot_fleet::tasks::{TaskState, is_task};
@@ -27,6 +27,10 @@ impl FieldSource for WithDefaults<'_> {
     fn field(&self, name: &str) -> Option<Cow<'_, Json>> {
         let default = || default_of(self.collection(), name).filter(|_| is_task(self.id()));
         self.0.field(name).or_else(|| default().map(Cow::Owned))
+    }
+
+    fn key(&self, field: &str, key: &str) -> KeyLookup<'_> {
+        self.0.key(field, key)
     }
 }
 

@@ -14,7 +14,7 @@ use folkmoot_core::crdt::cell::FIELD_BYTES_MAX;
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_core::document::path;
 use folkmoot_core::document::schema::EMBEDDING_FIELDS;
-use folkmoot_core::query::{Column, FILTER_BYTES_MAX, FieldReader, FieldSource};
+use folkmoot_core::query::{COLUMNS_BYTES_MAX, Column, FILTER_BYTES_MAX, FieldReader, FieldSource};
 use folkmoot_fleet::vector::{QueryVector, UnitVector};
 
 use super::embedder::{EmbedError, Embedder};
@@ -94,7 +94,7 @@ fn check(NearestQuery { field, limit, prefix, filter, select, .. }: &NearestQuer
         ("the length of `field`", field.len(), 1, FIELD_BYTES_MAX),
         ("the length of `prefix`", prefix.len(), 0, ID_BYTES_MAX),
         ("the length of `where`", len(filter), 0, FILTER_BYTES_MAX),
-        ("the length of `select`", len(select), 0, FILTER_BYTES_MAX),
+        ("the length of `select`", len(select), 0, COLUMNS_BYTES_MAX),
     ] {
         if !(min..=max).contains(&len) {
             return Err(FindError::OutOfRange { part, min, max });

@@ -21,6 +21,7 @@ use crate::Node;
 use crate::data::DataNode;
 use crate::data::filtered::FilteredWatchSpec;
 use crate::data::past::{Moment, PastError};
+use crate::data::verbatim::Verbatim;
 use crate::{Broken, ResolvedDocument};
 
 /// One step of a watch's scan ends after this time, so that other watches get their turns.
@@ -31,13 +32,19 @@ const SCAN_STEP_MAX: Duration = Duration::from_millis(20);
 pub struct Paging {
     /// [`Found::next`] of the previous page.
     pub after: Option<String>,
-    /// The page ends when its documents have this stored size.
+    /// The page ends when its documents take about this much memory.
     pub bytes_max: usize,
+    /// True if the caller only serializes the documents, and does so with [`Found::verbatim`].
+    #[doc(hidden)]
+    pub is_for_json: bool,
+    /// Ids that are equal up to their first of these characters after the prefix are in one *folder*. The pages have
+    /// only the first match of each folder, and the node does not read the others.
+    pub delimiters: String,
 }
 
 impl Default for Paging {
     fn default() -> Self {
-        Self { after: None, bytes_max: 16 << 20 }
+        Self { after: None, bytes_max: 16 << 20, is_for_json: false, delimiters: String::new() }
     }
 }
 
@@ -46,6 +53,9 @@ impl Default for Paging {
 pub struct Found {
     /// The documents with their ids.
     pub items: Vec<(String, ResolvedDocument)>,
+    /// Empty without [`Paging::is_for_json`].
+    #[doc(hidden)]
+    pub verbatim: Verbatim,
     /// For each item, the value of [`Paging::after`] that continues after it.
     pub after_items: Vec<String>,
     /// The value of [`Paging::after`] for the next page. `None` on the last page.

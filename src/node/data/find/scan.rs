@@ -35,6 +35,8 @@ use crate::runtime::replica_lock::ReplicaReadGuard;
 const LOOKUP_MAX: usize = 4_096;
 /// The work of one slice, during which the lock is held. Each id costs 1. A slice takes less than 1 ms.
 const SLICE_COST: usize = 16_384;
+/// A walk often needs only its next few documents. So it begins with a slice of this cost, and doubles it each time.
+const FIRST_SLICE_COST: usize = 128;
 /// The cost of copying one page of a document.
 const PAGE_COST: usize = 32;
 
@@ -66,6 +68,8 @@ pub(super) struct SearchScan<'a> {
     pub warning: RefCell<Option<String>>,
     /// True if the walk wanted an index while none was ready.
     pub missed_indexes: Cell<bool>,
+    /// The walk leaves out the names that start with this text.
+    skipped_folder: RefCell<Option<String>>,
 }
 
 impl<'a> SearchScan<'a> {
@@ -89,6 +93,7 @@ impl<'a> SearchScan<'a> {
             explanation: RefCell::default(),
             warning: RefCell::default(),
             missed_indexes: false.into(),
+            skipped_folder: RefCell::default(),
         }
     }
 
@@ -115,6 +120,9 @@ impl<'a> SearchScan<'a> {
         restrictions: &[IndexRestriction],
         visit: MatchVisitor<'_>,
     ) -> Result<(), FindError> {
+        if let Some(copies) = self.copy_listed(after) {
+            return self.visit_matching(Box::new([Ok(copies)].into_iter()), visit);
+        }
         let selection = self.selection(after);
         restrictions.iter().for_each(|(path, _)| self.record_index_use(path));
         match self.lookup(restrictions, after) {
@@ -126,7 +134,11 @@ impl<'a> SearchScan<'a> {
     /// Visits those documents of `slices` that match.
     pub fn visit_matching(&self, slices: CandidateSlices<'_>, visit: MatchVisitor<'_>) -> Result<(), FindError> {
         self.visit_all(slices, &mut |copy, reader| {
-            if self.matches(&copy.0, reader) { visit(copy, reader) } else { Ok(ControlFlow::Continue(())) }
+            // `visit` may wait for other searches, so it must not have the share.
+            let share = self.filter.as_ref().and_then(|_| self.node.inner.memory.trees.reserve_at_most(&copy.1));
+            let is_match = self.matches(&copy.0, reader);
+            drop(share);
+            if is_match { visit(copy, reader) } else { Ok(ControlFlow::Continue(())) }
         })
     }
 
@@ -148,6 +160,9 @@ impl<'a> SearchScan<'a> {
             let source = FieldReaderContext { schema, replica_table: &replica_table, resolve: &resolve };
             for copy in &slice {
                 self.permit.yield_point()?;
+                if self.skipped_folder.borrow().as_deref().is_some_and(|folder| copy.0.starts_with(folder)) {
+                    continue;
+                }
                 let readable = self.node.requester.redact_stored(&copy.0, &copy.1);
                 let reader = FieldReader::new(source, &copy.0, &readable);
                 if visit(copy, &reader)?.is_break() {
@@ -156,6 +171,20 @@ impl<'a> SearchScan<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Leaves out the rest of the folder that has this name. See [`Paging::delimiters`](super::Paging::delimiters).
+    pub fn skip_folder_of(&self, name: &str, delimiters: &str) {
+        let Some(rest) = name.strip_prefix(&self.scope) else { return };
+        if let Some((at, delimiter)) = rest.char_indices().find(|(_, character)| delimiters.contains(*character)) {
+            self.skipped_folder.replace(Some(format!("{}{}{delimiter}", self.scope, &rest[..at])));
+        }
+    }
+
+    /// Where the walk can continue, if that saves it the names of the skipped folder that follow `after`.
+    fn end_of_skipped_folder(&self, after: Option<&str>) -> Option<Arc<str>> {
+        let end = format!("{}{}", self.skipped_folder.borrow().as_deref()?, char::MAX);
+        (after? < end.as_str()).then(|| end.into())
     }
 
     pub fn selection(&self, after: Option<&str>) -> Selection {
@@ -174,7 +203,12 @@ impl<'a> SearchScan<'a> {
         }
         let mut after: Option<Arc<str>> = selection.after.as_deref().map(Arc::from);
         let mut is_over = false;
+        let mut cost_max = FIRST_SLICE_COST;
         Box::new(std::iter::from_fn(move || {
+            if let Some(end) = self.end_of_skipped_folder(after.as_deref()) {
+                after = Some(end);
+                cost_max = FIRST_SLICE_COST;
+            }
             let replica = (!is_over).then(|| self.lock_for(restrictions))?;
             let sieve = self.sieve(&replica, restrictions);
             let mut copies = Vec::new();
@@ -188,7 +222,7 @@ impl<'a> SearchScan<'a> {
                     copies.push((name.clone(), document.clone()));
                 }
                 cost += 1;
-                if cost >= SLICE_COST {
+                if cost >= cost_max {
                     last = Some(name.clone());
                     break;
                 }
@@ -199,6 +233,7 @@ impl<'a> SearchScan<'a> {
                 snapshot.rewind(self.node, replica, copies, &selection.prefix, after.as_deref(), last.as_deref());
             is_over = last.is_none();
             after = last;
+            cost_max = (2 * cost_max).min(SLICE_COST);
             Some(self.permit.yield_point().map(|()| copies))
         }))
     }
@@ -267,6 +302,15 @@ impl<'a> SearchScan<'a> {
         drop(replica);
         let stored = paths.into_iter().filter(|path| !has_default(self.collection, path));
         stored.filter_map(|path| filter.ranges(&path).map(|ranges| (path, ranges))).collect()
+    }
+
+    /// Copies the documents whose ids the filter lists, sorted by name. `None` if it lists none.
+    fn copy_listed(&self, after: Option<&str>) -> Option<Vec<CandidateDocument>> {
+        let ids = self.filter.as_ref().filter(|_| self.past.is_none())?.ids()?;
+        let mut names = Vec::from_iter(ids.iter().map(|id| Arc::<str>::from(format!("{}/{id}", self.collection))));
+        names.retain(|name| name.starts_with(&self.scope) && Some(&**name) > after);
+        self.record_index_use(&FieldPath::default());
+        Some(self.snapshot.borrow_mut().copy(self.node, &names))
     }
 
     /// Copies all candidates, sorted by name. `None` if there are too many.

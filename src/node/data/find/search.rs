@@ -16,6 +16,9 @@ use super::{FindError, Found, Paging, Query};
 use crate::ResolvedDocument;
 use crate::data::DataNode;
 use crate::data::past::StateAtMoment;
+use crate::data::read::resolve_copy_for_json;
+use crate::data::verbatim::Verbatim;
+use crate::runtime::trees::tree_bytes_of_document;
 
 /// The default and the maximum number of documents on a page.
 const PAGE_LEN_MAX: usize = 1_000;
@@ -39,7 +42,7 @@ impl SearchPageBuilder {
             self.has_more = true;
             return ControlFlow::Break(());
         }
-        self.bytes_left = self.bytes_left.saturating_sub(copy.1.bytes());
+        self.bytes_left = self.bytes_left.saturating_sub(tree_bytes_of_document(&copy.1));
         self.copies.push((copy.clone(), after()));
         ControlFlow::Continue(())
     }
@@ -57,6 +60,10 @@ pub(super) fn search(
     let start = Instant::now();
     let mut walk = SearchScan::new(node, collection, &query.prefix, state.map(StateAtMoment::reader), turn);
     let columns = walk.parse(query)?;
+    let is_in_order_of_ids = columns.sort.is_empty() && columns.count_by.is_empty();
+    if !paging.delimiters.is_empty() && !is_in_order_of_ids {
+        return Err(FindError::Combination("`delimiters` needs the order of the ids: leave out `sort` and `count_by`"));
+    }
     if paging.after.is_none() {
         walk.check_names(query, &columns)?;
     }
@@ -84,16 +91,28 @@ impl SearchScan<'_> {
             SearchPageBuilder { copies: Vec::new(), limit, bytes_left: paging.bytes_max.max(1), has_more: false };
         if sort.is_empty() {
             let after = paging.after.as_ref().map(|after| format!("{}/{after}", self.collection));
+            if let Some(after) = &after {
+                self.skip_folder_of(after, &paging.delimiters);
+            }
             self.for_each_match(after.as_deref(), None, &mut |copy, _| {
+                self.skip_folder_of(&copy.0, &paging.delimiters);
                 Ok(page.try_push(copy, || id_of(&copy.0).to_owned()))
             })?;
         } else {
             self.fill_sorted(&mut page, query, sort, paging.after.as_deref())?;
         }
         let next = page.copies.last().filter(|_| page.has_more).map(|(_, after)| after.clone());
-        let resolved = page.copies.into_iter().filter_map(|(copy, after)| Some((self.resolve(&copy)?, after)));
+        let mut verbatim = Verbatim::default();
+        let is_only_serialized = paging.is_for_json && query.select.is_none() && self.past.is_none();
+        let mut resolve = |copy: &CandidateDocument| {
+            if !is_only_serialized {
+                return self.resolve(copy);
+            }
+            Some((id_of(&copy.0).to_owned(), resolve_copy_for_json(self.node, &self.rules(), copy, &mut verbatim)?))
+        };
+        let resolved = page.copies.into_iter().filter_map(|(copy, after)| Some((resolve(&copy)?, after)));
         let (items, after_items) = resolved.unzip();
-        Ok(Found { items, after_items, next, ..Found::default() })
+        Ok(Found { items, verbatim, after_items, next, ..Found::default() })
     }
 
     fn count(&self, path: &FieldPath, limit: Option<usize>) -> Result<Vec<Group>, FindError> {

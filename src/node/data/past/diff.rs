@@ -1,6 +1,6 @@
 //! Lists the documents that differ between two moments of the history, with their changed fields.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, max_by_key};
 
 use folkmoot_contract::{Diff, DocumentDiff};
 use folkmoot_core::clock::Dot;
@@ -9,7 +9,7 @@ use folkmoot_core::document::address::collection_of;
 use folkmoot_core::history::archive::{ArchiveError, Selection};
 
 use super::state::{DocumentIter, resolve_copy};
-use super::{Moment, PAGE_BYTES_MAX, PastError};
+use super::{Moment, PAGE_BYTES_MAX, PastError, weight_of_document};
 use crate::History;
 use crate::runtime::names::is_internal;
 use crate::runtime::replica_lock::block_in_place;
@@ -73,6 +73,8 @@ impl History {
             let mut bytes = 0;
             for pair in parts.iter().flat_map(|part| differing_documents(from.documents(part), to.documents(part))) {
                 let (name, [a, b]) = pair?;
+                // The difference has copies of both values.
+                let _share = self.node.inner.memory.trees.reserve_for(max_by_key(&a, &b, |it| it.live_bytes()), 4);
                 let before = fields(&name, &a);
                 let after = fields(&name, &b);
                 let Some(diff) = DocumentDiff::between(&name, before.as_ref(), after.as_ref()) else { continue };
@@ -80,7 +82,7 @@ impl History {
                     page.next = page.items.last().map(|last| last.document.clone());
                     break;
                 }
-                bytes += a.bytes() + b.bytes();
+                bytes += weight_of_document(&a) + weight_of_document(&b);
                 page.items.push(diff);
             }
             [page.from, page.to] = states.map(|state| state.coverage_of_read());

@@ -28,5 +28,22 @@ pub use state::{History, PastPage, parse_selection};
 pub(crate) use state::{MomentReader, StateAtMoment, resolve_copy};
 pub use versions::{PastChange, replay_where};
 
+use folkmoot_core::document::Document;
+use folkmoot_core::document::patch::{text_bytes, tree_bytes};
+
+use crate::runtime::trees::tree_bytes_of_document;
+
 /// A page or a batch ends when its values have this size.
 const PAGE_BYTES_MAX: usize = 2 << 20;
+/// Values also count by their memory, so that the tree of a page takes at most this many times its size.
+const TREE_GROWTH_MAX: usize = 8;
+
+/// What a value adds to the size of a page.
+fn weight_of_value(value: &serde_json::Value) -> usize {
+    text_bytes(value).max(tree_bytes(value) / TREE_GROWTH_MAX)
+}
+
+/// What a document adds to the size of a page.
+fn weight_of_document(document: &Document) -> usize {
+    document.bytes().max(tree_bytes_of_document(document) / TREE_GROWTH_MAX)
+}

@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 use folkmoot_contract::{DocumentDiff, RecentChange, RecentChanges, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::history::archive::{ArchiveView, ArchivedChange, Selection};
 use folkmoot_fleet::{capacity, services, tasks, vms, workers};
 
 use super::versions::previous_stamp;
-use super::{Moment, PAGE_BYTES_MAX, PastError};
+use super::{Moment, PAGE_BYTES_MAX, PastError, weight_of_value};
 use crate::History;
 use crate::runtime::names::{is_internal, is_system, sorted_member_names};
 use crate::runtime::replica_lock::block_in_place;
@@ -52,7 +51,7 @@ impl History {
                 last = Some(format!("{},{}", Time(writes[0].at), writes[0].document));
                 let Some(change) = self.change(&view, writes, selection.exact)? else { continue };
                 let values = change.diff.fields.iter().flat_map(|field| field.before.iter().chain(&field.after));
-                bytes += values.map(text_bytes).sum::<usize>();
+                bytes += values.map(weight_of_value).sum::<usize>();
                 items.push(change);
             }
             Ok(RecentChanges { items, next: None, coverage })
@@ -68,6 +67,9 @@ impl History {
     ) -> Result<Option<RecentChange>, PastError> {
         let ArchivedChange { at, document, .. } = &writes[0];
         let is_shown = |field: &str| is_named || !is_internal_field(collection_of(document), field);
+        // Two versions are decoded at once, and their difference has copies of both. They resemble the present one.
+        let present = self.node.inner.replica.read().state().document(document).cloned().unwrap_or_default();
+        let _share = self.node.inner.memory.trees.reserve_for(&present, 4);
         let fields_at = |at| {
             let mut fields = self.version_at(view, document, at)?.map(|resolved| resolved.view.fields);
             fields.iter_mut().for_each(|fields| fields.retain(|field, _| is_shown(field)));

@@ -17,7 +17,7 @@ use super::diff::differing_documents;
 use super::request::UnreachedMembers;
 use super::state::{MomentReader, StateAtMoment, live_documents, resolve_copy};
 use super::target::{PastAndLive, RestoreTarget};
-use super::{PAGE_BYTES_MAX, PastError};
+use super::{PAGE_BYTES_MAX, PastError, weight_of_document};
 use crate::data::conflicts::RecoveryKind;
 use crate::data::import::current_fields;
 use crate::data::multipart::restore_document;
@@ -139,7 +139,7 @@ impl RestoreRun<'_> {
         // A batch has one stamp. So a document with a future stamp would give the others such a stamp too.
         let is_alone = is_ahead || live.is_some_and(|live| !live.siblings.is_empty());
         let live = live.map(|live| live.fields.clone());
-        let bytes = both.iter().map(Document::bytes).sum();
+        let bytes = both.iter().map(weight_of_document).sum();
         let live = live.unwrap_or_default();
         let mut step =
             DocumentRestorePlan { address, etag, live, target, diff, left_alone: None, omitted, is_alone, bytes };

@@ -11,7 +11,7 @@ use folkmoot_core::document::view::exists;
 use folkmoot_core::document::{Address, AddressError, Document};
 use folkmoot_core::history::archive::{ArchiveError, ArchiveView, PastState, Selection};
 
-use super::{Moment, PAGE_BYTES_MAX, PastError};
+use super::{Moment, PAGE_BYTES_MAX, PastError, weight_of_document};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
@@ -160,7 +160,7 @@ impl MomentReader<'_> {
                 return Ok((items, true));
             }
             if let Some(resolved) = self.resolve(&name, &document) {
-                bytes += document.bytes();
+                bytes += weight_of_document(&document);
                 items.push((name, resolved));
             }
         }

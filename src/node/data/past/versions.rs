@@ -7,7 +7,6 @@ use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_contract::{Coverage, DocumentDiff, DocumentVersion, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::expiry::MARK_KEY;
-use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::document::view::EXISTENCE_KEY;
 use folkmoot_core::document::{Address, Document, EntryRef};
 use folkmoot_core::history::archive::{ArchiveView, ArchivedChange, DocumentTimeline, Selection};
@@ -18,7 +17,7 @@ use serde_json::{Map, Value};
 use super::future_stamps::mark_future_writes_in_base;
 use super::overruled::{Rivals, overruled_values};
 use super::state::resolve_past;
-use super::{Moment, PAGE_BYTES_MAX, PastError};
+use super::{Moment, PAGE_BYTES_MAX, PastError, weight_of_value};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
@@ -76,6 +75,8 @@ impl History {
         // If only a later base has the newest write, the state at the time of this write lacks it.
         let newest = changes.first().map(|newest| newest.at).filter(|at| view.at(*at).is_complete());
         let mut document = document_at(view, name, newest.unwrap_or(until))?;
+        // Two versions are decoded at once, and their difference has copies of both.
+        let _share = self.node.inner.memory.trees.reserve_for(&document, 4);
         let mut shown = resolve_past(&self.node, name, &document).map(|resolved| resolved.view);
         let concurrent = view.concurrent_writes(name, changes.last().map_or(LAST, |oldest| oldest.at))?;
         let mut rivals = Rivals::default();
@@ -103,8 +104,9 @@ impl History {
             let overruled = Vec::from_iter(writes.iter().flat_map(lost));
             let fields = std::mem::replace(&mut shown, older).map(|shown| shown.fields);
             document = older_document;
-            bytes += fields.iter().chain(&written).flat_map(|fields| fields.values()).map(text_bytes).sum::<usize>();
-            bytes += overruled.iter().map(|lost| text_bytes(&lost.value)).sum::<usize>();
+            bytes +=
+                fields.iter().chain(&written).flat_map(|fields| fields.values()).map(weight_of_value).sum::<usize>();
+            bytes += overruled.iter().map(|lost| weight_of_value(&lost.value)).sum::<usize>();
             let others = concurrent.get(&at).into_iter().flatten().map(|slot| view.replica_table().id(*slot).node);
             let others = others.chain(writes.iter().flat_map(|write| rivals.of(write)));
             let replica = self.node.inner.replica.read();

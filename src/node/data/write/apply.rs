@@ -21,6 +21,7 @@ use crate::data::plan::{DocumentBeforeWrite, EarlierInTransaction, to_engine_wri
 use crate::data::read::DetachedDocument;
 use crate::data::{DataNode, expiry};
 use crate::runtime::replica_lock::block_in_place;
+use crate::runtime::trees::StepShare;
 
 /// Writes above this size are planned without the replica's lock. The size includes everything that the write reads or
 /// replaces. Planning takes 1 to 5 ms for each 64 KiB.
@@ -119,7 +120,10 @@ impl DataNode {
         let _turn = self.acquire_plan_permit(&transaction).await?;
         for _ in 0..PLAN_ATTEMPTS_MAX {
             self.admit_under_locks().await?;
-            let attempt = || self.try_apply_planned(&transaction, self.plan_on_copies(&transaction)?);
+            let attempt = || {
+                let _share = self.reserve_for_plan(&transaction);
+                self.try_apply_planned(&transaction, self.plan_on_copies(&transaction)?)
+            };
             if let ApplyOutcome::Applied(applied) = block_in_place(attempt)? {
                 return Ok(applied);
             }
@@ -226,6 +230,14 @@ impl DataNode {
         // The node may have stopped, or its disk may have failed or filled, during the wait.
         self.check_accepts_writes()?;
         check_disk_space(self, &transaction.writes).map(|()| turn)
+    }
+
+    /// Waits for the memory of a plan, which has a copy of each body. A JSON Patch can also copy stored values.
+    fn reserve_for_plan(&self, Transaction { writes, .. }: &Transaction) -> Option<StepShare<'_>> {
+        let trees = &self.inner.memory.trees;
+        let bytes = writes.iter().map(|write| write.body.tree_bytes()).sum::<usize>();
+        let has_copies = writes.iter().any(|write| write.body.growth_max() > 1);
+        trees.reserve_step(if has_copies { bytes.max(trees.pool_bytes) } else { bytes })
     }
 
     /// Fails if the transaction would be refused now. Returns false if a document has changed during the check.

@@ -43,6 +43,8 @@ pub(super) async fn ask_voters(node: &DataNode, transaction: &mut Transaction) -
         match write.body {
             WriteBody::Delete => _ = deleted.insert(write.address.clone()),
             WriteBody::Restore(_) if is_missing => restored.push(write.address.clone()),
+            // The code that creates tasks has chosen the time already, and has asked the voters if it had to.
+            WriteBody::Put(_) if !is_plain && write.create_only => {}
             WriteBody::Put(_) => creations.push(mark_as_new(node, write, gets_default)),
             _ if is_missing && write.missing == Missing::Create => {
                 creations.push(mark_as_new(node, write, gets_default));

@@ -10,6 +10,7 @@
 //! | `apply` | plans the write with or without the lock, and applies it |
 //! | `group` | applies the small writes of many clients in one step |
 //! | `multi_write` | applies the writes of a shared request in one step |
+//! | `shared_write` | one write of a shared request: of documents, a new task, or a message |
 //! | `update_locks` | lets the updates of one document wait for each other |
 //! | `locks` | fences and confirms the writes under a lock |
 //! | `decision` | turns a write into a decision of the voters |
@@ -26,6 +27,7 @@ mod locks;
 mod multi_write;
 mod protection;
 mod request;
+mod shared_write;
 pub(super) mod task_fields;
 mod transaction;
 mod update_locks;
@@ -38,6 +40,8 @@ pub(crate) use group::OpenCommitGroup;
 pub use locks::RequestLocks;
 pub use multi_write::{AppliedWrite, MultiWriteOutcomes, WriteOutcome, replayed_writes, write_each};
 pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
+pub(crate) use shared_write::ReadyWrite;
+pub use shared_write::{Created, SharedWrite};
 pub(crate) use transaction::TRIES_MAX;
 pub use transaction::{Receipt, decided_receipt};
 pub(crate) use update_locks::UpdateLocks;

@@ -10,12 +10,15 @@ use folkmoot_contract::{SHARED_WRITE_BYTES_MAX, SHARED_WRITES_MAX};
 use folkmoot_core::document::PlanError;
 use folkmoot_core::document::draft::EditDrafts;
 use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::tasks::retention;
 use futures::FutureExt;
+use serde::{Deserialize, Serialize};
 
 use super::apply::{AppliedTransaction, PlanSource, QUICK_BYTES_MAX, Transaction};
 use super::checks::{check_disk_space, check_request};
 use super::deletion::may_need_voters;
-use super::{DocumentWrite, Durability, WriteError, WriteId, WriteOrigin};
+use super::shared_write::{Created, ReadyWrite, SharedWrite, Source};
+use super::{Durability, WriteError, WriteId, WriteOrigin};
 use crate::SessionToken;
 use crate::data::idempotency::ReplayedAnswer;
 use crate::data::{DataNode, impact};
@@ -38,6 +41,19 @@ pub struct AppliedWrite {
     pub id: Option<WriteId>,
     /// See [`Receipt::put_as_edit`](super::Receipt::put_as_edit).
     pub put_as_edit: bool,
+    /// Set for a push and for a message.
+    pub created: Option<Created>,
+}
+
+/// An applied write in the idempotency record of its request. The number is the distance of its seq from the one before,
+/// or 0 for a write without an id. So a plain write takes about two bytes of the record. For a put that counted as an
+/// edit, the bits of the number are inverted.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum RecordedWrite {
+    Plain(i64),
+    /// With the members of [`Created`].
+    Creation(i64, String, Option<Vec<String>>),
 }
 
 /// The result of [`write_each`], which applies the independent writes of one request: the outcome of each write, and
@@ -50,25 +66,27 @@ pub struct MultiWriteOutcomes {
     pub token: Result<SessionToken, WriteError>,
 }
 
-/// Applies each list of writes as one transaction, and waits for `durability`. `None` stands for a write that the
-/// caller returns. Each write after the first is tried only if `admit_next` allows it. An error means that nothing was
-/// written.
+/// Applies each write as one transaction, and waits for `durability`. `None` stands for a write that the caller
+/// returns. Each write after the first is tried only if `admit_next` allows it. An error means that nothing was written.
 pub async fn write_each(
     node: &DataNode,
-    writes: Vec<Option<Vec<DocumentWrite>>>,
+    mut writes: Vec<Option<SharedWrite>>,
     durability: Durability,
     admit_next: impl FnMut() -> bool,
 ) -> Result<MultiWriteOutcomes, WriteError> {
     node.check_accepts_writes()?;
     node.admit_under_locks().await?;
-    let mut transactions = checked(node, writes, durability);
-    if !admit(node, &transactions).await? {
-        transactions.fill_with(|| None);
+    writes.truncate(SHARED_WRITES_MAX);
+    for write in &mut writes {
+        write.take_if(|write| durability == Durability::Quorum || !may_share(node, write));
+    }
+    if !admit(node, &writes).await? {
+        writes.fill_with(|| None);
     }
     let (each, applied) = node.inner.with_replica(|replica, now| {
-        replica.write_together(now, |replica| step(node, replica, &transactions, durability, admit_next, now))
+        replica.write_together(now, |replica| step(node, replica, &writes, durability, admit_next, now))
     })??;
-    drop(transactions);
+    drop(writes);
     let token = match applied {
         Some(applied) => node.finish_write(applied, durability).await.map(|receipt| receipt.token),
         None => Ok(SessionToken::default()),
@@ -81,57 +99,65 @@ pub async fn write_each(
 pub fn replayed_writes(ReplayedAnswer { receipt, created_id }: &ReplayedAnswer) -> Option<Vec<AppliedWrite>> {
     let record = receipt.dot.as_ref()?;
     let mut seq = 0_u64;
-    let write_of = |number: i64| {
+    let write_of = |recorded: RecordedWrite| {
+        let (number, created) = match recorded {
+            RecordedWrite::Plain(number) => (number, None),
+            RecordedWrite::Creation(number, id, dropped) => (number, Some(Created { id, dropped })),
+        };
         let distance = number.max(!number).cast_unsigned();
         seq = seq.saturating_add(distance);
-        AppliedWrite { id: (distance > 0).then(|| record.with_seq(seq)), put_as_edit: number < 0 }
+        AppliedWrite { id: (distance > 0).then(|| record.with_seq(seq)), put_as_edit: number < 0, created }
     };
-    Some(serde_json::from_str::<Vec<i64>>(created_id).ok()?.into_iter().map(write_of).collect())
+    Some(serde_json::from_str::<Vec<RecordedWrite>>(created_id).ok()?.into_iter().map(write_of).collect())
 }
 
-/// The text that [`replayed_writes`] reads. It has the distance of each seq from the one before, or 0 for a write
-/// without an id. So a write takes about two bytes of the record. For a put that counted as an edit, the bits of the
-/// number are inverted.
+/// The text that [`replayed_writes`] reads.
 fn ids_text(each: &[WriteOutcome]) -> String {
-    let mut distances = Vec::with_capacity(each.len());
+    let mut recorded = Vec::with_capacity(each.len());
     let mut last = 0;
     for outcome in each {
-        let WriteOutcome::Applied(AppliedWrite { id, put_as_edit }) = outcome else { break };
+        let WriteOutcome::Applied(AppliedWrite { id, put_as_edit, created }) = outcome else { break };
         let seq = id.as_ref().map_or(last, WriteId::seq);
         let distance = (seq - std::mem::replace(&mut last, seq)).cast_signed();
-        distances.push(if *put_as_edit { !distance } else { distance });
+        let number = if *put_as_edit { !distance } else { distance };
+        recorded.push(match created.clone() {
+            None => RecordedWrite::Plain(number),
+            Some(Created { id, dropped }) => RecordedWrite::Creation(number, id, dropped),
+        });
     }
-    serde_json::Value::from(distances).to_string()
+    serde_json::to_string(&recorded).unwrap_or_default()
 }
 
 /// Makes the checks that need no lock. A write that fails one gets its error when it is sent alone.
-fn checked(
-    node: &DataNode,
-    writes: Vec<Option<Vec<DocumentWrite>>>,
-    durability: Durability,
-) -> Vec<Option<Transaction>> {
-    let check = |writes: Option<Vec<DocumentWrite>>| {
-        if durability == Durability::Quorum {
-            return None;
-        }
-        let writes = writes?;
-        let is_slow =
-            writes.iter().any(|it| may_need_voters(it) || impact::needs_effect_check(it.address.collection()));
-        let passes = !is_slow
-            && check_request(node, WriteOrigin::Client, &writes).is_ok()
-            && check_disk_space(node, &writes).is_ok();
-        passes.then(|| Transaction::new(WriteOrigin::Client, writes, durability))
+fn may_share(node: &DataNode, write: &SharedWrite) -> bool {
+    let Source::Ready(ReadyWrite { transaction: Transaction { origin, writes, .. }, .. }) = &write.0 else {
+        return true;
     };
-    writes.into_iter().take(SHARED_WRITES_MAX).map(check).collect()
+    if check_disk_space(node, writes).is_err() {
+        return false;
+    }
+    if !origin.is_client() {
+        return true;
+    }
+    let is_slow = writes.iter().any(|it| may_need_voters(it) || impact::needs_effect_check(it.address.collection()));
+    // The new tasks of this request have already taken their defaults from the settings of their queues.
+    let changes_queue = writes.iter().any(|it| it.address.collection() == retention::COLLECTION);
+    !is_slow && !changes_queue && check_request(node, WriteOrigin::Client, writes).is_ok()
 }
 
-/// Waits while the store is behind. Returns false instead if that would delay an urgent write.
-async fn admit(node: &DataNode, transactions: &[Option<Transaction>]) -> Result<bool, WriteError> {
+/// Waits while the store is behind. Returns false instead if that would delay an urgent write. Tasks and messages that
+/// come together are never urgent, because only this wait slows a flood of them down.
+async fn admit(node: &DataNode, writes: &[Option<SharedWrite>]) -> Result<bool, WriteError> {
     let mut bytes = 0;
     let mut is_urgent = false;
-    for transaction in transactions.iter().flatten() {
-        bytes += transaction.logged_bytes();
-        is_urgent |= transaction.is_urgent();
+    for write in writes.iter().flatten() {
+        match &write.0 {
+            Source::Ready(ReadyWrite { transaction, .. }) => {
+                bytes += transaction.logged_bytes();
+                is_urgent |= transaction.origin.is_client() && transaction.is_urgent();
+            }
+            Source::State { bytes: expected, .. } => bytes += expected,
+        }
     }
     node.inner.bottleneck.record_writer_thread();
     let admitted = node.inner.pressure.admit(bytes);
@@ -146,12 +172,12 @@ async fn admit(node: &DataNode, transactions: &[Option<Transaction>]) -> Result<
 fn step(
     node: &DataNode,
     replica: &mut Replica,
-    transactions: &[Option<Transaction>],
+    writes: &[Option<SharedWrite>],
     durability: Durability,
     admit_next: impl FnMut() -> bool,
     now: Now,
 ) -> Result<(Vec<WriteOutcome>, Option<AppliedTransaction>), WriteError> {
-    let Some(keyed) = &node.keyed else { return Ok(apply_each(node, replica, transactions, admit_next, now)) };
+    let Some(keyed) = &node.keyed else { return Ok(apply_each(node, replica, writes, admit_next, now)) };
     let write_record = |replica: &mut Replica, node: &DataNode| {
         let record = Transaction::new(WriteOrigin::Upkeep, vec![keyed.record_write(now.wall_ms)], durability);
         node.apply_to_replica(replica, &record, PlanSource::UnderLock(&EditDrafts::none()), now)
@@ -159,7 +185,7 @@ fn step(
     // The transactions can reach a peer in several batches, and a crash can lose the last one. So the record comes
     // first, without the ids: whoever has one of the writes also knows that the request is not new.
     write_record(replica, node)?;
-    let (each, mut sum) = apply_each(node, replica, transactions, admit_next, now);
+    let (each, mut sum) = apply_each(node, replica, writes, admit_next, now);
     node.record_created_id(&ids_text(&each));
     // This fails only if the node has begun to stop. A repeat then learns that the outcome is unknown.
     if let (Ok(record), Some(sum)) = (write_record(replica, &node.with_request(None)), &mut sum) {
@@ -171,20 +197,29 @@ fn step(
 fn apply_each(
     node: &DataNode,
     replica: &mut Replica,
-    transactions: &[Option<Transaction>],
+    writes: &[Option<SharedWrite>],
     mut admit_next: impl FnMut() -> bool,
     now: Now,
 ) -> (Vec<WriteOutcome>, Option<AppliedTransaction>) {
-    let mut each = Vec::with_capacity(transactions.len());
+    let mut each = Vec::with_capacity(writes.len());
     let mut sum = None::<AppliedTransaction>;
     // All writes together get as much time under the lock as one write may take.
     let drafts = EditDrafts::quick();
     let mut room = QUICK_BYTES_MAX;
     let mut has_turn = true;
-    for transaction in transactions {
-        let work = transaction.as_ref().map_or(usize::MAX, |transaction| transaction.cost_bytes(replica));
+    for write in writes {
+        let planned;
+        let (ready, is_planned_here) = match write.as_ref().map(|write| &write.0) {
+            None => (None, false),
+            Some(Source::Ready(ready)) => (Some(ready), false),
+            Some(Source::State { plan, .. }) => {
+                planned = plan(replica, now).filter(|it| check_disk_space(node, &it.transaction.writes).is_ok());
+                (planned.as_ref(), true)
+            }
+        };
+        let work = ready.map_or(usize::MAX, |it| it.transaction.cost_bytes(replica).saturating_add(it.extra_bytes));
         let mut outcome = WriteOutcome::Returned;
-        if let Some(transaction) = transaction.as_ref()
+        if let Some(ReadyWrite { transaction, created, .. }) = ready
             && work < SHARED_WRITE_BYTES_MAX
         {
             if work > room || !(has_turn || admit_next()) {
@@ -194,7 +229,8 @@ fn apply_each(
             match node.apply_to_replica(replica, transaction, PlanSource::UnderLock(&drafts), now) {
                 Ok(applied) => {
                     let id = applied.seq.map(|seq| node.inner.first_write.with_seq(seq));
-                    outcome = WriteOutcome::Applied(AppliedWrite { id, put_as_edit: applied.put_as_edit });
+                    let created = created.clone();
+                    outcome = WriteOutcome::Applied(AppliedWrite { id, put_as_edit: applied.put_as_edit, created });
                     match &mut sum {
                         Some(sum) => add(sum, applied, replica),
                         None => sum = Some(applied),
@@ -205,9 +241,10 @@ fn apply_each(
             }
             has_turn = matches!(outcome, WriteOutcome::Returned);
         }
-        let ends_order = node.keyed.is_some() && !matches!(outcome, WriteOutcome::Applied(_));
+        // A plan that was made in vain may have read a whole mailbox, and `room` has not counted that.
+        let is_last = (node.keyed.is_some() || is_planned_here) && !matches!(outcome, WriteOutcome::Applied(_));
         each.push(outcome);
-        if ends_order {
+        if is_last {
             break;
         }
     }
@@ -230,14 +267,14 @@ mod tests {
     use serde_json::{Value as Json, json};
 
     use super::*;
-    use crate::{Node, WriteBody};
+    use crate::{DocumentWrite, Node, WriteBody};
 
     fn put(name: &str, fields: Json) -> DocumentWrite {
         DocumentWrite::new(name.parse().unwrap(), WriteBody::Put(fields.as_object().unwrap().clone()))
     }
 
     async fn write(node: &Node, writes: Vec<DocumentWrite>) -> MultiWriteOutcomes {
-        let writes = writes.into_iter().map(|write| Some(vec![write])).collect();
+        let writes = writes.into_iter().map(|write| Some(SharedWrite::plain(vec![write], Durability::Local))).collect();
         write_each(node.data(), writes, Durability::Local, || true).await.unwrap()
     }
 
@@ -283,7 +320,7 @@ mod tests {
         let receipt = node.write(vec![put("docs/a", json!({}))], Durability::Memory).await.unwrap();
         let id = |seq: Option<u64>| receipt.dot.as_ref().zip(seq).map(|(dot, seq)| dot.with_seq(seq));
         let writes = [(Some(3), true), (None, true), (None, false), (Some(5), false)]
-            .map(|(seq, put_as_edit)| AppliedWrite { id: id(seq), put_as_edit });
+            .map(|(seq, put_as_edit)| AppliedWrite { id: id(seq), put_as_edit, created: None });
         let created_id = ids_text(&writes.clone().map(WriteOutcome::Applied));
         assert_eq!(replayed_writes(&ReplayedAnswer { receipt, created_id }).unwrap(), writes);
         node.shutdown().await.unwrap();

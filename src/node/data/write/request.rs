@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use folkmoot_core::document::collections::CollectionProperty;
-use folkmoot_core::document::patch::text_bytes;
+use folkmoot_core::document::patch::{text_bytes, tree_bytes};
 use folkmoot_core::document::{Address, Document, Edit, Indivisible, Schema, Write};
 use folkmoot_fleet::{tasks, vms};
 use json_patch::PatchOperation;
@@ -41,6 +41,11 @@ impl DocumentWrite {
     /// Edits a document that exists.
     pub fn edit(address: Address, edits: Vec<Edit>) -> Self {
         Self::new(address, WriteBody::Edits(edits))
+    }
+
+    /// Creates a document, and is refused if it exists.
+    pub(crate) fn creation(address: Address, fields: Map<String, Json>) -> Self {
+        Self { create_only: true, ..Self::new(address, WriteBody::Put(fields)) }
     }
 
     /// Converts a write of [`folkmoot_fleet`], which knows only the engine's type.
@@ -153,11 +158,20 @@ impl WriteBody {
 
     /// The approximate length of the body as text.
     pub(super) fn bytes(&self) -> usize {
+        self.size_by(text_bytes)
+    }
+
+    /// The approximate memory of the body.
+    pub(super) fn tree_bytes(&self) -> usize {
+        self.size_by(tree_bytes)
+    }
+
+    fn size_by(&self, size: fn(&Json) -> usize) -> usize {
         match self {
-            Self::Put(fields) | Self::Restore(fields) => fields.values().map(text_bytes).sum(),
-            Self::MergePatch(patch) => text_bytes(patch),
-            Self::Edits(edits) => edits.iter().map(edit_bytes).sum(),
-            Self::JsonPatch(patch) | Self::Update(patch) => patch.0.iter().map(step_bytes).sum(),
+            Self::Put(fields) | Self::Restore(fields) => fields.values().map(size).sum(),
+            Self::MergePatch(patch) => size(patch),
+            Self::Edits(edits) => edits.iter().map(|edit| edit_bytes(edit, size)).sum(),
+            Self::JsonPatch(patch) | Self::Update(patch) => patch.0.iter().map(|step| step_bytes(step, size)).sum(),
             Self::Delete => 0,
         }
     }
@@ -169,21 +183,21 @@ impl From<WriteBody> for (WriteBody, Indivisible) {
     }
 }
 
-fn step_bytes(step: &PatchOperation) -> usize {
+fn step_bytes(step: &PatchOperation, size: fn(&Json) -> usize) -> usize {
     match step {
-        PatchOperation::Add(step) => text_bytes(&step.value),
-        PatchOperation::Replace(step) => text_bytes(&step.value),
-        PatchOperation::Test(step) => text_bytes(&step.value),
+        PatchOperation::Add(step) => size(&step.value),
+        PatchOperation::Replace(step) => size(&step.value),
+        PatchOperation::Test(step) => size(&step.value),
         PatchOperation::Remove(_) | PatchOperation::Move(_) | PatchOperation::Copy(_) => 0,
     }
 }
 
-fn edit_bytes(edit: &Edit) -> usize {
+fn edit_bytes(edit: &Edit, size: fn(&Json) -> usize) -> usize {
     match edit {
         Edit::Set { value, .. } | Edit::SetKey { value, .. } | Edit::Add { value, .. } | Edit::Remove { value, .. } => {
-            text_bytes(value)
+            size(value)
         }
-        Edit::Siblings { values, .. } => values.iter().map(text_bytes).sum(),
+        Edit::Siblings { values, .. } => values.iter().map(size).sum(),
         Edit::Splice { insert, .. } | Edit::SpliceIn { insert, .. } => insert.len(),
         Edit::Unset { .. } | Edit::UnsetKey { .. } | Edit::Incr { .. } | Edit::IncrKey { .. } => 0,
         Edit::NotJson { .. } => 0,

@@ -213,8 +213,7 @@ impl DataNode {
         address: Address,
         fields: Map<String, Json>,
     ) -> Result<Option<Receipt>, WriteError> {
-        let write = DocumentWrite { create_only: true, ..DocumentWrite::new(address, WriteBody::Put(fields)) };
-        match self.write_as_owner(vec![write], Durability::Local).await {
+        match self.write_as_owner(vec![DocumentWrite::creation(address, fields)], Durability::Local).await {
             Err(WriteError::Precondition { .. }) => Ok(None),
             written => Ok(Some(written?)),
         }

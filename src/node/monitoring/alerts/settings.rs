@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use folkmoot_core::clock::Millis;
 use folkmoot_core::document::toml::from_toml;
 use folkmoot_fleet::alerts::{AlertSeverity, RuleSpec, Rules};
+use folkmoot_system::files::{HANDWRITTEN_BYTES_MAX, read_text};
 use reqwest::Url;
 use reqwest::header::HeaderValue;
 use serde::Deserialize;
@@ -84,7 +85,7 @@ impl AlertSettings {
     pub fn read(path: &Path) -> Result<Self, AlertSettingsError> {
         let unreadable = |error| AlertSettingsError::Unreadable { path: path.to_owned(), error };
         let file = permissions::open(path).map_err(unreadable)?;
-        let text = std::io::read_to_string(&file).map_err(unreadable)?;
+        let text = read_text(&file, HANDWRITTEN_BYTES_MAX).map_err(unreadable)?;
         let settings: Self =
             text.parse().map_err(|cause| AlertSettingsError::Invalid { path: path.to_owned(), cause })?;
         if settings.webhook.as_ref().is_some_and(Webhook::has_secret) {

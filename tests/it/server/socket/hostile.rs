@@ -107,7 +107,7 @@ async fn a_flood_is_slowed_down_and_bad_frames_close_their_connection() {
     }
     // A header that announces exabytes, and a message of endless empty fragments.
     let exabytes = [[0x81, 0xff].as_slice(), &[0x7f; 12]].concat();
-    let fragments = [vec![0x01, 0x80, 0, 0, 0, 0], [0, 0x80, 0, 0, 0, 0].repeat(6_000)].concat();
+    let fragments = [vec![0x01, 0x80, 0, 0, 0, 0], [0, 0x80, 0, 0, 0, 0].repeat(18_000)].concat();
     for bytes in [exabytes, fragments] {
         let mut peer = Peer::open(http).await;
         peer.socket.get_mut().write_all(&bytes).await.unwrap();
