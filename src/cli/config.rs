@@ -3,6 +3,7 @@
 //! The source of each value is recorded. Error messages and `config show --origin` show this source. Unknown keys are
 //! errors, so that the user notices a misspelt key.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use folkmoot_contract::has_secret;
@@ -10,6 +11,7 @@ use folkmoot_core::document::toml::check_toml;
 use folkmoot_node::store::location::{self, Base, unwrapped};
 use folkmoot_node::store::permissions;
 use folkmoot_node::{JoinSetting, LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
+use folkmoot_system::files::{HANDWRITTEN_BYTES_MAX, read_text};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default, named_config, variable};
 use toml::Spanned;
@@ -90,7 +92,7 @@ pub fn asks_for_json_log(arguments: &[String]) -> bool {
     let in_file = || {
         let path = location::path(flag("--config").or_else(|| variable("FOLKMOOT_CONFIG"))?, &Base::WorkingDir).ok()?;
         // A pipe has already been read, and opening it again could block.
-        let text = path.is_file().then(|| std::fs::read_to_string(&path))?;
+        let text = path.is_file().then(|| read_text(File::open(&path)?, HANDWRITTEN_BYTES_MAX))?;
         // The file may be malformed elsewhere, so each line is parsed alone.
         text.ok()?.lines().find_map(|line| from_file(Path::new(""), line).ok()?.remove("log_format")?.texts.pop())
     };
@@ -121,7 +123,7 @@ fn read_file(flag: Option<&Path>) -> Result<Layer, Error> {
     let Some(path) = named else { return check_working_dir().map(|()| Layer::new()) };
     let unusable = |error| Error::Usage(format!("cannot read the settings in {}: {error}", path.display()));
     let file = permissions::open(&path).map_err(unusable)?;
-    let layer = from_file(&path, &std::io::read_to_string(&file).map_err(unusable)?)?;
+    let layer = from_file(&path, &read_text(&file, HANDWRITTEN_BYTES_MAX).map_err(unusable)?)?;
     let is_secret = |key: &str, text: &str| has_secret(text) || key == "embeddings" && text.contains('@');
     if layer.iter().any(|(key, given)| given.texts.iter().any(|text| is_secret(key, text))) {
         permissions::check_secret(&file, &path).map_err(unusable)?;

@@ -1,19 +1,22 @@
 //! Reads values from the command line, from stdin and from files.
 
 use std::borrow::Cow;
-use std::io::Read;
+use std::fs::File;
 use std::path::Path;
 
 use folkmoot_contract::UniqueKeys;
 use folkmoot_core::document::address::{AddressError, check_collection};
 use folkmoot_core::document::json::{self, JsonError};
 use folkmoot_core::query::type_of;
+use folkmoot_system::files::read_text;
 use folkmoot_terminal::exit::Error;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 /// The largest body that a node accepts.
 const BODY_BYTES_MAX: u64 = 8 << 20;
+/// The largest file that a command reads at once. A whole audit has 34 MiB.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Parses the text as JSON. Text that is not valid JSON becomes a string. So `5` is a number, but `"5"` and `five` are
 /// strings. There is one exception: text that starts with `{`, `[{`, `[[` or `["` must be valid JSON. This rule catches
@@ -80,18 +83,18 @@ fn in_form<T: DeserializeOwned>(body: Value, form: &str) -> Result<T, Error> {
 }
 
 pub fn file(path: &Path) -> Result<String, Error> {
-    let text = std::fs::read_to_string(path).map(|text| json::without_bom(&text).to_owned());
-    text.map_err(|error| Error::Usage(format!("cannot read {}: {error}", path.display())))
+    let text = File::open(path).and_then(|file| read_text(file, FILE_BYTES_MAX));
+    text.map(without_bom).map_err(|error| Error::Usage(format!("cannot read {}: {error}", path.display())))
 }
 
 pub fn stdin() -> Result<String, Error> {
-    let mut text = String::new();
-    let read = std::io::stdin().take(BODY_BYTES_MAX + 1).read_to_string(&mut text);
-    let bytes = read.map_err(|error| Error::Usage(format!("cannot read the body from stdin: {error}")))?;
-    if bytes as u64 > BODY_BYTES_MAX {
-        return Err(Error::Usage(format!("the body on stdin is over {BODY_BYTES_MAX} bytes")));
-    }
-    Ok(json::without_bom(&text).to_owned())
+    let text = read_text(std::io::stdin(), BODY_BYTES_MAX);
+    text.map(without_bom).map_err(|error| Error::Usage(format!("cannot read the body from stdin: {error}")))
+}
+
+fn without_bom(mut text: String) -> String {
+    text.drain(..text.len() - json::without_bom(&text).len());
+    text
 }
 
 #[cfg(test)]

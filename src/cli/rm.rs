@@ -1,21 +1,25 @@
 //! `rm`: deletes one document, or all selected documents after a confirmation.
 
 use clap::Args;
-use folkmoot_client::{Client, WriteOptions};
+use folkmoot_client::{Body, Client, WriteOptions};
+use folkmoot_contract::url::query;
+use folkmoot_contract::{Search, WRITES_MAX};
 use folkmoot_core::document::Address;
+use folkmoot_core::document::address::split_name;
 use folkmoot_core::document::collections::{self, AllowedWrites};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, many};
 use folkmoot_terminal::signals::{Relay, stopped};
 use futures::{StreamExt, stream};
+use reqwest::Method;
 use serde_json::json;
 
 use crate::deletion::{confirm, count_with_examples};
 use crate::selection::{Documents, quoted};
 use crate::write::{WriteFlags, describe};
 
-/// Deletions that run at the same time share a write to the disk.
-const AT_ONCE: usize = 16;
+/// If the node refuses a batch, this many of its deletions run at the same time, and share requests.
+const AT_ONCE: usize = 64;
 /// The command explains this many refusals, and counts the rest.
 const EXPLAINED_MAX: u64 = 20;
 
@@ -31,7 +35,7 @@ Examples:
 With --force, a name must not end with a slash, because \"notes/$id\" would delete the whole
 collection if $id is empty. In Folkmoot's own collections, `rm` takes only one document at a time.
 
-The command first lists the names, and then deletes them one by one. It deletes a listed document
+The command first lists the names, and then deletes them in batches. It deletes a listed document
 even if somebody has changed it or created it again since. Documents with other names stay.")]
 pub struct RmArgs {
     /// A document (notes/a), a whole collection (notes/) or prefix (notes/old/), or a pattern ('notes/draft-*')
@@ -108,7 +112,8 @@ fn extent(documents: &Documents, collection: &str) -> String {
 }
 
 async fn list(client: &Client, documents: &Documents, collection: &str, start: &str) -> Result<Vec<String>, Error> {
-    let mut pages = client.documents().list(collection, Some(start.to_owned()));
+    let only_ids = Search { select: Some("id".to_owned()), ..Search::default() };
+    let mut pages = client.documents().list(collection, Some(start.to_owned())).search(only_ids);
     let mut names = Vec::new();
     while let Some(page) = pages.next(client, u64::MAX).await? {
         let found = page.iter().map(|document| format!("{collection}/{}", document.id));
@@ -119,39 +124,19 @@ async fn list(client: &Client, documents: &Documents, collection: &str, start: &
 
 /// Goes on after a document that must stay, such as a locked one. Stops at a signal, or if the node itself fails.
 async fn delete_all(client: &Client, names: &[String], options: &WriteOptions, output: Output) -> Result<(), Error> {
-    let delete = async |name: &String| {
-        let address = Address::parse(name).map_err(|error| Error::Failed(format!("{name}: {error}")))?;
-        Ok::<_, Error>(client.documents().delete(&address, options).await?)
-    };
-    let mut outcomes = stream::iter(names).map(delete).buffered(AT_ONCE);
-    let mut deleted = 0u64;
-    let mut refused = 0u64;
+    let mut removal = Removal { client, options, output, deleted: 0, refused: 0, open: 0 };
     let mut signals = Relay::listen()?;
-    for (finished, name) in names.iter().enumerate() {
-        let left = names.len() - finished;
+    for batch in names.chunks(WRITES_MAX) {
         let outcome = tokio::select! {
-            Some(outcome) = outcomes.next() => outcome,
-            signal = signals.end() => {
-                output.say(describe_stop(name, deleted, left));
-                return Err(Error::WithCode(128 + signal.as_raw() as u8, Box::new(stopped())));
-            }
+            outcome = removal.delete_batch(batch) => outcome,
+            signal = signals.end() => Err(Error::WithCode(128 + signal.as_raw() as u8, Box::new(stopped()))),
         };
-        match outcome {
-            Ok(_) => deleted += 1,
-            // Somebody else has deleted it meanwhile.
-            Err(Error::Client(error)) if error.status() == Some(404) => {}
-            Err(Error::Client(error)) if matches!(error.status(), Some(403 | 409 | 412 | 422 | 423)) => {
-                refused += 1;
-                if refused <= EXPLAINED_MAX {
-                    output.say(format!("{name} was not deleted: {error}"));
-                }
-            }
-            Err(error) => {
-                output.say(describe_stop(name, deleted, left));
-                return Err(error);
-            }
+        if let Err(error) = outcome {
+            output.say(removal.describe_stop(batch));
+            return Err(error);
         }
     }
+    let Removal { deleted, refused, .. } = removal;
     let summary = json!({ "deleted": deleted, "refused": refused });
     output.either(&summary, || format!("deleted {}", many(deleted, "document")))?;
     match refused {
@@ -160,13 +145,73 @@ async fn delete_all(client: &Client, names: &[String], options: &WriteOptions, o
     }
 }
 
-/// Says what is known after a stop at `name`, the first of the `left` documents without an outcome. The node may have
-/// applied each deletion that was already sent.
-fn describe_stop(name: &str, deleted: u64, left: usize) -> String {
-    format!(
-        "stopped at {name}, after deleting {}. Up to {} more may be deleted too: `folkmoot ls` shows what is left. \
-         Repeat the command to finish",
-        many(deleted, "document"),
-        left.min(AT_ONCE)
-    )
+/// Deletes documents, and counts the outcomes.
+struct Removal<'a> {
+    client: &'a Client,
+    options: &'a WriteOptions,
+    output: Output,
+    deleted: u64,
+    refused: u64,
+    /// The number of documents at the end of the current batch that have no outcome yet.
+    open: usize,
+}
+
+impl Removal<'_> {
+    async fn delete_batch(&mut self, names: &[String]) -> Result<(), Error> {
+        self.open = names.len();
+        let writes = names.iter().filter_map(|name| split_name(name));
+        let writes = writes.map(|(collection, id)| json!({ "op": "delete", "collection": collection, "id": id }));
+        let body = Body::json(json!({ "writes": Vec::from_iter(writes) }));
+        let durability = self.options.durability.map(|it| it.to_string());
+        let path = format!("/v1/batch{}", query(&json!({ "durability": durability })));
+        match self.client.send(Method::POST, &path, Some(body), &self.options.request).await {
+            Ok(_) => self.deleted += names.len() as u64,
+            // A batch is refused as a whole if one document must stay or is gone, or if it has too many values.
+            Err(error) if must_stay(&error) || matches!(error.status(), Some(404 | 413)) => {
+                self.delete_each(names).await?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    async fn delete_each(&mut self, names: &[String]) -> Result<(), Error> {
+        let Self { client, options, .. } = *self;
+        let delete = async |name: &String| {
+            let address = Address::parse(name).map_err(|error| Error::Failed(format!("{name}: {error}")))?;
+            Ok::<_, Error>(client.documents().delete(&address, options).await?)
+        };
+        let mut outcomes = stream::iter(names).map(delete).buffered(AT_ONCE).zip(stream::iter(names));
+        while let Some((outcome, name)) = outcomes.next().await {
+            match outcome {
+                Ok(_) => self.deleted += 1,
+                // Somebody else has deleted it meanwhile.
+                Err(Error::Client(error)) if error.status() == Some(404) => {}
+                Err(Error::Client(error)) if must_stay(&error) => {
+                    self.refused += 1;
+                    if self.refused <= EXPLAINED_MAX {
+                        self.output.say(format!("{name} was not deleted: {error}"));
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+            self.open -= 1;
+        }
+        Ok(())
+    }
+
+    /// Says what is known after a stop within `batch`. The node may have applied each deletion that was already sent.
+    fn describe_stop(&self, batch: &[String]) -> String {
+        format!(
+            "stopped at {}, after deleting {}. Up to {} more may be deleted too: `folkmoot ls` shows what is left. \
+             Repeat the command to finish",
+            batch[batch.len() - self.open.max(1)],
+            many(self.deleted, "document"),
+            self.open
+        )
+    }
+}
+
+fn must_stay(error: &folkmoot_client::Error) -> bool {
+    matches!(error.status(), Some(403 | 409 | 412 | 422 | 423))
 }

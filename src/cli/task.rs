@@ -259,13 +259,18 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
         TaskCommand::Complete { held, result } => {
             let (id, TaskHold { token, attempt_id }) = held.into_parts();
             reported(
-                &tasks.complete(&id, &TaskResult { token, attempt_id, result: input::value(&result)? }).await?,
+                &tasks
+                    .complete(&id, &TaskResult { token, attempt_id, result: input::value(&result)?, next: None })
+                    .await?,
                 output,
             )
         }
         TaskCommand::Fail { held, error, no_retry } => {
             let (id, TaskHold { token, attempt_id }) = held.into_parts();
-            reported(&tasks.fail(&id, &TaskFailure { token, attempt_id, error, retry: !no_retry }).await?, output)
+            reported(
+                &tasks.fail(&id, &TaskFailure { token, attempt_id, error, retry: !no_retry, next: None }).await?,
+                output,
+            )
         }
         TaskCommand::GiveBack { held, cancelled } => {
             let (id, TaskHold { token, attempt_id }) = held.into_parts();

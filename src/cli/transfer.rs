@@ -1,6 +1,6 @@
 //! `export` and `import`: documents as JSON lines of the form `{"collection","id","fields"}`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::fd::AsFd;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 use folkmoot_client::{Body, Client, RequestOptions};
-use folkmoot_contract::{Exported, Imported, KeptFields, RefusedDocument};
+use folkmoot_contract::{Imported, KeptFields, RefusedDocument, WRITES_MAX};
 use folkmoot_core::document::json;
 use folkmoot_node::data::export::portable_collections;
 use folkmoot_terminal::api::ApiArg;
@@ -17,6 +17,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, many};
 use reqwest::Method;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::selection::Documents;
@@ -191,10 +192,8 @@ impl ExportPrinter {
 
 const SCHEMAS: &str = "schemas";
 
-/// Small chunks keep each request short, even if a quorum has to decide every document.
 /// With its line breaks, a request stays below 1 MiB, which is the default limit of nginx.
 const CHUNK_BYTES_MAX: usize = 1_000_000;
-const CHUNK_LEN_MAX: usize = 250;
 /// The maximum number of bytes that a node accepts in one import request.
 const LINE_BYTES_MAX: usize = 48 << 20;
 /// The maximum number of attempts to send a chunk. Sending a chunk twice does no harm.
@@ -226,14 +225,14 @@ pub async fn import(args: ImportArgs, output: Output) -> Result<(), Error> {
                 }
                 _ => continue,
             };
-            if bytes + text.len() > CHUNK_BYTES_MAX || chunk.len() >= CHUNK_LEN_MAX {
-                send(&client, std::mem::take(&mut chunk), &mut summary, output).await?;
+            if bytes + text.len() > CHUNK_BYTES_MAX || chunk.len() >= WRITES_MAX {
+                send(&client, &std::mem::take(&mut chunk), &mut summary, output).await?;
                 bytes = 0;
             }
             bytes += text.len();
             chunk.push((number, line));
         }
-        send(&client, chunk, &mut summary, output).await?;
+        send(&client, &chunk, &mut summary, output).await?;
     }
     summary.tell(output)
 }
@@ -242,15 +241,31 @@ fn mentions_schemas(text: &[u8]) -> bool {
     text.windows(SCHEMAS.len()).any(|window| window == SCHEMAS.as_bytes())
 }
 
-fn parse(text: &[u8]) -> Result<Exported, String> {
+/// A line that names a document. Its values stay text, because parsed they could take a hundred times the memory.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DocumentLine {
+    collection: String,
+    id: String,
+    #[serde(rename = "fields")]
+    _fields: BTreeMap<String, IgnoredAny>,
+    #[serde(default, rename = "expired_fields")]
+    _expired_fields: Vec<String>,
+    #[serde(skip)]
+    text: String,
+}
+
+fn parse(text: &[u8]) -> Result<DocumentLine, String> {
     if text.len() > LINE_BYTES_MAX {
         return Err(format!("it is over {LINE_BYTES_MAX} bytes"));
     }
+    let text = std::str::from_utf8(text).map_err(|error| format!("it is not a document: {error}"))?;
     // Leave the check of the names to the node. Some names are valid in a body but not in a URL.
-    json::parse(text).map_err(|error| match error.is_inexact {
+    let line: DocumentLine = json::parse(text).map_err(|error| match error.is_inexact {
         true => error.cause,
         false => format!("it is not a document: {error}"),
-    })
+    })?;
+    Ok(DocumentLine { text: json::without_bom(text).trim().to_owned(), ..line })
 }
 
 /// Reads a file line by line, and counts the lines. The file can be read several times.
@@ -316,25 +331,23 @@ fn spool(mut pipe: File) -> io::Result<File> {
 
 async fn send(
     client: &Client,
-    lines: Vec<(u64, Exported)>,
+    lines: &[(u64, DocumentLine)],
     summary: &mut Summary,
     output: Output,
 ) -> Result<(), Error> {
     let Some((first, _)) = lines.first() else { return Ok(()) };
     let first = *first;
-    match post(client, &lines).await {
-        Ok(imported) => summary.take(&lines, imported),
-        // At least one document is too long or too deeply nested. To find it, send the documents one by one.
-        Err(folkmoot_client::Error::Refused(problem)) if matches!(problem.status, 400 | 413 | 422) => {
-            match &lines[..] {
-                [(number, line)] => summary.refuse(*number, Some(line), &problem.to_string(), false),
-                _ => {
-                    for line in lines {
-                        Box::pin(send(client, vec![line], summary, output)).await?;
-                    }
+    match post(client, lines).await {
+        Ok(imported) => summary.take(lines, imported),
+        // At least one document is too long or too deeply nested. To find it, send each half.
+        Err(folkmoot_client::Error::Refused(problem)) if matches!(problem.status, 400 | 413 | 422) => match lines {
+            [(number, line)] => summary.refuse(*number, Some(line), &problem.to_string(), false),
+            _ => {
+                for half in lines.chunks(lines.len().div_ceil(2)) {
+                    Box::pin(send(client, half, summary, output)).await?;
                 }
             }
-        }
+        },
         Err(error) => {
             summary.list(output);
             output.say(format!("stopped at line {first}. Fix the cause, then import the file again"));
@@ -344,8 +357,8 @@ async fn send(
     Ok(())
 }
 
-async fn post(client: &Client, lines: &[(u64, Exported)]) -> Result<Imported, folkmoot_client::Error> {
-    let texts = lines.iter().map(|(_, line)| serde_json::to_string(line).unwrap_or_default());
+async fn post(client: &Client, lines: &[(u64, DocumentLine)]) -> Result<Imported, folkmoot_client::Error> {
+    let texts = lines.iter().map(|(_, line)| line.text.as_str());
     let body = Body::lines(texts.collect::<Vec<_>>().join("\n"));
     let mut tries = 1;
     loop {
@@ -372,7 +385,7 @@ struct Summary {
 }
 
 impl Summary {
-    fn take(&mut self, lines: &[(u64, Exported)], imported: Imported) {
+    fn take(&mut self, lines: &[(u64, DocumentLine)], imported: Imported) {
         self.documents += imported.documents as u64;
         for RefusedDocument { index, cause, partial, .. } in imported.refused {
             let Some((number, line)) = lines.get(index) else { continue };
@@ -389,7 +402,7 @@ impl Summary {
     }
 
     /// `document` is `None` if the line is not a document. If `is_partial` is true, `cause` names the document.
-    fn refuse(&mut self, line: u64, document: Option<&Exported>, cause: &str, is_partial: bool) {
+    fn refuse(&mut self, line: u64, document: Option<&DocumentLine>, cause: &str, is_partial: bool) {
         self.refused += 1;
         if is_partial || self.problems.len() < NAMED_MAX {
             let document = document.map(name);
@@ -426,7 +439,7 @@ impl Summary {
     }
 }
 
-fn name(document: &Exported) -> String {
+fn name(document: &DocumentLine) -> String {
     format!("{}/{}", document.collection, document.id)
 }
 

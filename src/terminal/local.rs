@@ -1,7 +1,7 @@
 //! Finds the files of the node on this host. `folkmoot run` and the other commands must agree on these paths.
 
 use std::fs::{File, Metadata};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use folkmoot_node::store::location::{self, Base, unwrapped};
 use folkmoot_node::store::ownership;
 use folkmoot_node::store::permissions::{self, own_users};
+use folkmoot_system::files::{HANDWRITTEN_BYTES_MAX, read_text};
 use rustix::fs::OFlags;
 
 use crate::exit::Error;
@@ -21,7 +22,6 @@ pub const SERVICE_CONFIG_FILE: &str = "/etc/folkmoot/folkmoot.toml";
 const SERVICE_DATA_DIR: &str = "/var/lib/folkmoot";
 /// With these values of the setting `api`, a node listens on 127.0.0.1:7117.
 const DEFAULT_APIS: [&str; 4] = ["7117", "127.0.0.1:7117", "localhost:7117", "0.0.0.0:7117"];
-const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 static SETTING_KEYS: OnceLock<Vec<&str>> = OnceLock::new();
 
@@ -124,11 +124,7 @@ fn read_default_config() -> Result<io::Result<String>, Error> {
 /// Reads a regular file of limited size. In a cloned repository, the file can be a link to `/dev/zero` or `/dev/stdin`.
 fn read_small(file: File, metadata: &Metadata) -> io::Result<String> {
     check_regular(metadata)?;
-    let text = io::read_to_string(file.take(CONFIG_BYTES_MAX + 1))?;
-    match text.len() as u64 > CONFIG_BYTES_MAX {
-        true => Err(io::Error::other(format!("it has more than {CONFIG_BYTES_MAX} bytes"))),
-        false => Ok(text),
-    }
+    read_text(file, HANDWRITTEN_BYTES_MAX)
 }
 
 fn check_regular(file: &Metadata) -> io::Result<()> {
@@ -175,7 +171,7 @@ pub fn node() -> Result<LocalNode, Error> {
 fn named_node(path: &Path) -> Result<LocalNode, Error> {
     let shown = path.display();
     let text = permissions::open(path)
-        .and_then(io::read_to_string)
+        .and_then(|file| read_text(file, HANDWRITTEN_BYTES_MAX))
         .map_err(|error| Error::Usage(format!("cannot read {shown}, which FOLKMOOT_CONFIG names: {error}")))?;
     let file = text.parse::<toml::Table>().unwrap_or_default();
     if let Some(key) = SETTING_KEYS.get().and_then(|known| file.keys().find(|key| !known.contains(&key.as_str()))) {

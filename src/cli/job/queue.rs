@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, HeldTask, Holding};
 use folkmoot_contract::boot_clock::{boot_time, sleep_until};
-use folkmoot_contract::{ProblemKind, QueueClaim, QueueClaimRequest, TaskClaim};
+use folkmoot_contract::{NextClaimRequest, ProblemKind, QueueClaim, QueueClaimRequest, TaskClaim, TaskReported};
 use folkmoot_fleet::tasks::{Ended, Task, TaskError};
 use folkmoot_guards::protocol::{Ending, Order};
 use folkmoot_terminal::api::ApiArg;
@@ -18,7 +18,7 @@ use folkmoot_terminal::signals::Relay;
 use futures::TryFutureExt;
 use futures::future::{Either, join_all, select};
 use tokio::net::unix::pipe;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 use super::holder::{
     ATTEMPT, ATTEMPT_ID, Connection, Job, JobOutcome, QUEUE, REPORT_TIME, RESULTS_FILE, TASK, TASK_CPUS,
@@ -130,6 +130,15 @@ impl TimeLimit {
     }
 }
 
+/// A task that the worker has got.
+struct Assignment {
+    claim: Box<TaskClaim>,
+    /// The address of the node that has handed it out.
+    api: String,
+    /// The boot time before the request for it.
+    asked: Duration,
+}
+
 pub async fn work(args: WorkArgs, api: &ApiArg, client: &Client, output: Output) -> Result<(), Error> {
     let mut signals = Relay::listen()?;
     let nodes = client.failover();
@@ -235,12 +244,8 @@ impl Worker<'_> {
             match claimed {
                 QueueClaim::Claimed(claim) => {
                     self.note_drain(None);
-                    self.note_claim(&claim);
                     self.busy.update(|busy| busy + 1);
-                    if self.args.jobs.is_none() && !claim.task.requires.needs.is_empty() {
-                        drop(turn);
-                    }
-                    let worked = self.work_on(&claim, &api, asked).await;
+                    let worked = self.work_from(Assignment { claim, api, asked }, turn).await;
                     self.busy.update(|busy| busy - 1);
                     self.idle_since.set(boot_time());
                     worked?;
@@ -255,6 +260,20 @@ impl Worker<'_> {
                     self.check_work_can_come().await?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Works on a task, and on those that come with the answers to the reports.
+    async fn work_from(&self, first: Assignment, turn: SemaphorePermit<'_>) -> Result<(), Error> {
+        let mut turn = Some(turn);
+        let mut next = Some(first);
+        while let Some(assignment) = next {
+            self.note_claim(&assignment.claim);
+            if self.args.jobs.is_none() && !assignment.claim.task.requires.needs.is_empty() {
+                drop(turn.take());
+            }
+            next = self.work_on(&assignment, turn.is_some()).await?;
         }
         Ok(())
     }
@@ -347,13 +366,14 @@ impl Worker<'_> {
         left.pause.map_or(Ok(true), |pause| Err(Error::Nothing(pause)))
     }
 
-    /// `api` is the address of the node that handed out the task.
-    async fn work_on(&self, claim: &TaskClaim, api: &str, asked: Duration) -> Result<(), Error> {
+    /// Returns the next task, if the job `has_turn` to claim one, and one is ready.
+    async fn work_on(&self, assignment: &Assignment, has_turn: bool) -> Result<Option<Assignment>, Error> {
+        let Assignment { claim, api, asked } = assignment;
         let id = claim.task.id.as_str();
         let held = &HeldTask::new(&self.nodes, api, claim);
         let limit = TimeLimit::of(&claim.task);
         warn_of_writes(claim.writes_may_be_missing, self.output);
-        let mut holding = Holding::of_task(held, asked, self.args.lease);
+        let mut holding = Holding::of_task(held, *asked, self.args.lease);
         // The state `running` only informs people, so an error does not matter.
         let _ = tokio::time::timeout(DECISION_TIME, held.start()).await;
         let mut captured = Captured::default();
@@ -370,22 +390,49 @@ impl Worker<'_> {
         if result.is_err() {
             self.enter(Stage::Finishing);
         }
-        let mut answer = self.report(held, &ended).await;
+        let wanted = (has_turn && self.stage() == Stage::Working).then(|| self.next_request());
+        let asked = boot_time();
+        let mut answer = self.report(held, &ended, wanted.as_ref()).await;
         if let (Ended::Done { .. }, Err(refusal)) = (&ended, &answer)
             && matches!(refusal.status(), Some(400 | 413 | 422))
         {
-            answer = self.report(held, &unstorable(&refusal.cause())).await;
+            answer = self.report(held, &unstorable(&refusal.cause()), None).await;
         }
         match answer {
-            Ok(task) => {
+            Ok((TaskReported { task, next }, api)) => {
                 self.note_report(&task, &ended);
-                result.and(self.print(task).await)
+                let next = self.print_before(task, next.map(|claim| Assignment { claim, api, asked })).await;
+                result.and(next)
             }
             Err(error) => {
                 self.output.say(format!("cannot report the end of task {id}, so it may run again: {}", error.cause()));
-                result
+                result.map(|()| None)
             }
         }
+    }
+
+    fn next_request(&self) -> NextClaimRequest {
+        let QueueClaimRequest { worker, lease_ms, host, other_queues, .. } = self.request.clone();
+        NextClaimRequest { queue: self.args.queues.first.clone(), other_queues, worker, lease_ms, host }
+    }
+
+    /// Prints a finished task. Nothing renews the lease of the `next` one meanwhile, so that is given back if nobody
+    /// reads stdout.
+    async fn print_before(&self, task: Task, next: Option<Assignment>) -> Result<Option<Assignment>, Error> {
+        let mut printing = pin!(self.print(task));
+        let printed = tokio::time::timeout(self.args.lease / 3, &mut printing).await;
+        if matches!(printed, Ok(Ok(()))) {
+            return Ok(next);
+        }
+        if let Some(Assignment { claim, api, .. }) = next {
+            // If this fails, the end of the lease frees the task.
+            _ = HeldTask::new(&self.nodes, &api, &claim).give_back(false).await;
+        }
+        match printed {
+            Ok(printed) => printed?,
+            Err(_) => printing.await?,
+        }
+        Ok(None)
     }
 
     fn note_report(&self, task: &Task, ended: &Ended) {
@@ -512,12 +559,20 @@ impl Worker<'_> {
     }
 
     /// A repeated report under the same token changes nothing. A worker that is stopping tries only once more.
-    async fn report(&self, held: &HeldTask, ended: &Ended) -> Result<Task, folkmoot_client::Error> {
+    async fn report(
+        &self,
+        held: &HeldTask,
+        ended: &Ended,
+        next: Option<&NextClaimRequest>,
+    ) -> Result<(TaskReported, String), folkmoot_client::Error> {
         let report = || async move {
             match ended.clone() {
-                Ended::Done { result } => held.complete(result).await,
-                Ended::Failed { error, retry } => held.fail(error, retry).await,
-                other => held.give_back(other == Ended::Cancelled).await,
+                Ended::Done { result } => held.complete_and_claim(result, next).await,
+                Ended::Failed { error, retry } => held.fail_and_claim(error, retry, next).await,
+                other => {
+                    let task = held.give_back(other == Ended::Cancelled).await?;
+                    Ok((TaskReported { task, next: None }, String::new()))
+                }
             }
         };
         tokio::select! {

@@ -11,7 +11,7 @@ pub fn replace(path: &Path, text: &str, needs_reload: bool) -> io::Result<bool> 
     let path = resolved(path)?;
     let old = match fs::metadata(&path) {
         Ok(old) if !old.is_file() => return Err(io::Error::other("it is not a regular file")),
-        Ok(_) if fs::read(&path)? == text.as_bytes() => return Ok(false),
+        Ok(old) if old.len() == text.len() as u64 && fs::read(&path)? == text.as_bytes() => return Ok(false),
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         old => old.ok(),
     };

@@ -1,12 +1,16 @@
 //! Runs a template. Its functions read from the node, and note what they have read.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use folkmoot_client::{Address, Client, Pages, RequestOptions};
 use folkmoot_contract::Consistency;
 use folkmoot_contract::{InstanceQuery, InstanceStatus, Search};
+use folkmoot_core::document::patch::tree_bytes;
+use folkmoot_system::files::{HANDWRITTEN_BYTES_MAX, read_text};
 use folkmoot_terminal::exit::Error;
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Kwargs, Serde};
@@ -18,8 +22,14 @@ use tokio::runtime::Handle;
 use super::sources::Source;
 use crate::instance;
 
-/// A template fails after this many instructions. That is 1,000 for each of 100,000 instances.
-const FUEL: u64 = 100_000_000;
+/// A template fails after this many instructions, which is 100 for each of 100,000 instances. Each 64 bytes of text that
+/// it creates count as one more, so this also bounds its memory.
+const FUEL: u64 = 10_000_000;
+/// The depth of blocks, loops and macros. A call of a macro counts five.
+const RECURSION_MAX: usize = 250;
+const OUTPUT_BYTES_MAX: usize = 64 << 20;
+/// The memory of the documents that one call of `docs` returns.
+const DOCUMENTS_BYTES_MAX: usize = 256 << 20;
 const PAGE: u64 = 1_000;
 
 type Called = Result<Value, minijinja::Error>;
@@ -51,9 +61,44 @@ pub async fn render(client: &Client, path: &Path, used: &mut BTreeSet<Source>) -
     }
     let of_services = reader.clone();
     environment.add_function("services", move || of_services.services());
-    let rendered = tokio::task::spawn_blocking(move || environment.render_named_str(&name, &source, ())).await;
+    let rendered = tokio::task::spawn_blocking(move || run(&environment, &name, &source)).await;
     used.append(&mut reader.used.lock());
-    rendered.map_err(failed)?.map_err(failed)
+    rendered.map_err(failed)?
+}
+
+fn run(environment: &Environment<'_>, name: &str, source: &str) -> Result<String, Error> {
+    let template = environment.template_from_named_str(name, source).map_err(failed)?;
+    let mut output = LimitedOutput(Vec::new());
+    let Err(error) = template.render_captured_to((), &mut output).map(drop) else {
+        return String::from_utf8(output.0).map_err(failed);
+    };
+    Err(match error.kind() {
+        ErrorKind::WriteFailure => failed(format!(
+            "its result has more than {} MiB. Select fewer documents, or split it into several files",
+            OUTPUT_BYTES_MAX >> 20
+        )),
+        ErrorKind::OutOfFuel => failed(format!(
+            "{error}: it takes more than {FUEL} steps. Avoid nested loops, and select documents with `where`"
+        )),
+        _ => failed(error),
+    })
+}
+
+/// Refuses to grow beyond [`OUTPUT_BYTES_MAX`].
+struct LimitedOutput(Vec<u8>);
+
+impl io::Write for LimitedOutput {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.len() + bytes.len() > OUTPUT_BYTES_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.0.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl Reader {
@@ -101,9 +146,18 @@ impl Reader {
         let search = Search { filter: options.get("where")?, ..Search::default() };
         let mut pages = Pages::new(&collection, None).search(search);
         let mut all = BTreeMap::new();
+        let mut bytes = 0;
         self.used.lock().insert(Source::Collection(collection));
         while let Some(page) = self.runtime.block_on(pages.next(&self.client, PAGE)).map_err(invalid)? {
-            all.extend(page.into_iter().map(|document| (document.id, document.fields)));
+            for document in page {
+                let fields = serde_json::Value::Object(document.fields);
+                bytes += tree_bytes(&fields);
+                all.insert(document.id, fields);
+            }
+            if bytes > DOCUMENTS_BYTES_MAX {
+                let mib = DOCUMENTS_BYTES_MAX >> 20;
+                return Err(invalid(format!("the documents take more than {mib} MiB: select fewer with `where`")));
+            }
         }
         Ok(Serde(all).into())
     }
@@ -116,8 +170,8 @@ impl Reader {
 
 fn load(path: &Path) -> Result<(String, String), Error> {
     let name = path.display().to_string();
-    let source =
-        std::fs::read_to_string(path).map_err(|error| Error::Failed(format!("cannot read {name}: {error}")))?;
+    let source = File::open(path).and_then(|file| read_text(file, HANDWRITTEN_BYTES_MAX));
+    let source = source.map_err(|error| Error::Failed(format!("cannot read {name}: {error}")))?;
     Ok((name, source))
 }
 
@@ -130,6 +184,7 @@ fn environment<'a>() -> Result<Environment<'a>, Error> {
     environment.add_filter("tojson", to_json);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
     environment.set_fuel(Some(FUEL));
+    environment.set_recursion_limit(RECURSION_MAX);
     Ok(environment)
 }
 

@@ -222,14 +222,15 @@ async fn rm_with_an_empty_id_deletes_nothing() {
 #[tokio::test]
 async fn rm_that_stops_says_how_many_documents_may_be_gone() {
     let mut cluster = Cluster::start(2).await;
-    for id in 0..20 {
-        cluster[0].http.put(&format!("k/{id}"), json!({})).await.ok();
+    for ids in [0..1_000, 1_000..1_004] {
+        let put = |id| json!({ "op": "put", "collection": "k", "id": format!("{id}"), "fields": {} });
+        cluster[0].http.post("/v1/batch", json!({ "writes": Vec::from_iter(ids.map(put)) })).await.ok();
     }
     cluster[1].kill();
     let ended = cli(&cluster[0], "rm k/* --force --durability replicas:2").await;
     assert_ne!(ended.code, Some(0));
-    assert!(ended.stderr.contains("after deleting 0 documents. Up to 16 more may be deleted"), "{ended:?}");
-    assert!(cluster[0].http.list("k").await.len() >= 20 - 16);
+    assert!(ended.stderr.contains("after deleting 0 documents. Up to 1000 more may be deleted"), "{ended:?}");
+    assert!(cluster[0].http.list("k").await.len() >= 4);
 }
 
 #[tokio::test]
