@@ -1,4 +1,4 @@
-//! Reads and changes the knowledge graph.
+//! The knowledge graph, and its changes.
 //!
 //! A change reads the documents that it names, and writes one batch. The batch only adds or removes keys, so it needs
 //! no precondition, and cannot undo the write of another agent.
@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_contract::{
-    BatchWrite, Document, Indexed, Listing, MemoryQuestion, MemoryReview, Op, PATCH_OPS_MAX, Verb, WRITES_MAX,
+    BatchWrite, Document, Indexed, MemoryQuestion, MemoryReview, Op, PATCH_OPS_MAX, Verb, WRITES_MAX,
 };
 use folkmoot_core::document::Address;
 use schemars::JsonSchema;
@@ -15,13 +15,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::call::{Call, Failure, document_path};
-use crate::layout::{ENTITIES, Ends, OBSERVATIONS, RELATIONS, StoredEntity, StoredRelation, entity_id, relation_id};
-use crate::tool::{PAGE_LEN_DEFAULT, PAGE_LEN_MAX, ToolResult, check_writable, shown, too_large};
+use crate::layout::{Ends, OBSERVATIONS, StoredEntity, StoredRelation, entity_id, relation_id};
+use crate::subgraph::{Reviewed, scan_relations_of};
+use crate::tool::{PAGE_LEN_DEFAULT, ToolResult, check_writable};
 
 /// The maximum number of entities or relations in one change. They must fit into one batch.
 pub const ITEMS_MAX: usize = WRITES_MAX;
-/// The number of documents in one page of a scan: the most that the API allows.
-const SCAN_LEN: usize = 1_000;
 
 /// A node of the knowledge graph.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -66,39 +65,10 @@ pub struct Graph {
     pub relations: Vec<Relation>,
 }
 
-/// A graph without its superseded observations.
-#[derive(Debug, Serialize)]
-pub(crate) struct Reviewed {
-    #[serde(flatten)]
-    pub graph: Graph,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    disputed: Vec<Disputed>,
-}
-
-impl Reviewed {
-    /// Shows only this part of the graph.
-    pub fn narrowed(&self, graph: Graph) -> Self {
-        let is_shown = |it: &&Disputed| {
-            let mut named = graph.entities.iter().filter(|entity| entity.name == it.entity_name);
-            named.any(|entity| entity.observations.iter().any(|text| text.starts_with(&it.observation)))
-        };
-        Self { disputed: self.disputed.iter().filter(is_shown).cloned().collect(), graph }
-    }
-
-    /// Limits the list of disputed observations.
-    pub fn limited(mut self, call: &Call) -> Self {
-        if self.disputed.len() > PAGE_LEN_MAX {
-            call.warn(format!("{} observations are disputed; list_conflicts has all of them", self.disputed.len()));
-        }
-        self.disputed.truncate(PAGE_LEN_MAX);
-        self
-    }
-}
-
 impl Graph {
     /// Reads the whole graph, however large it is.
     pub async fn export(call: &Call) -> ToolResult<Self> {
-        Ok(Self::read(call, None, usize::MAX).await?.graph)
+        Ok(Reviewed::whole(call, usize::MAX).await?.graph)
     }
 
     /// Adds everything that the stored graph lacks. Unlike the tool `create_entities`, it also adds observations to
@@ -106,61 +76,6 @@ impl Graph {
     pub async fn import(&self, call: &Call) -> ToolResult<()> {
         Change::new(call).create_entities(&self.entities, Existing::Extend).await?;
         Change::new(call).create_relations(&self.relations).await.map(drop)
-    }
-
-    /// Reads the entities that `filter` accepts, and each relation that starts or ends at one of them. Without a
-    /// filter, it also reads the relations between entities that do not exist.
-    pub(crate) async fn read(
-        call: &Call,
-        filter: Option<&(dyn Fn(&Entity) -> bool + Sync)>,
-        bytes_max: usize,
-    ) -> ToolResult<Reviewed> {
-        let review = review(call, MemoryQuestion::default()).await?;
-        let mut disputed = Vec::new();
-        let mut bytes_left = bytes_max;
-        let mut count = |len: usize| -> ToolResult<()> {
-            bytes_left = bytes_left.checked_sub(len).ok_or_else(too_large)?;
-            Ok(())
-        };
-        let mut entities = Vec::new();
-        let mut creations = BTreeMap::new();
-        scan(call, ENTITIES, |_, mut stored: StoredEntity| {
-            stored.hide_superseded(&call.memory, &review);
-            let entity = stored.shown();
-            if filter.is_none_or(|accepts| accepts(&entity)) {
-                let len = json!(entity).to_string().len();
-                if len > bytes_max {
-                    // A narrower search does not help here.
-                    return Err(Failure::new(format!(
-                        "the entity `{}` is larger than {} MiB. Ask the user to print it with `folkmoot mcp export`, \
-                         and to split it",
-                        shown(&entity.name),
-                        bytes_max >> 20
-                    )));
-                }
-                count(len)?;
-                disputed.extend(stored.disputed(&call.memory, &review));
-                entities.push((stored.creations(), entity));
-            }
-            creations.insert(stored.name.clone(), stored.creations());
-            Ok(())
-        })
-        .await?;
-        let names: BTreeSet<String> = entities.iter().map(|(_, entity)| entity.name.clone()).collect();
-        let mut relations = Vec::new();
-        scan(call, RELATIONS, |_, stored: StoredRelation| {
-            let Relation { from, to, .. } = &stored.relation;
-            let of = |name: &String| creations.get(name).cloned().unwrap_or_default();
-            if (filter.is_none() || names.contains(from) || names.contains(to))
-                && let Some(since) = stored.visible_since(&Ends { from: of(from), to: of(to) })
-            {
-                count(json!(stored.relation).to_string().len())?;
-                relations.push((since, stored.relation));
-            }
-            Ok(())
-        })
-        .await?;
-        Ok(Reviewed { graph: Self { entities: in_order(entities), relations: in_order(relations) }, disputed })
     }
 }
 
@@ -278,14 +193,7 @@ impl<'c> Change<'c> {
     pub async fn delete_entities(mut self, names: &[String]) -> ToolResult<()> {
         self.delete_existing(names.iter().map(|name| entity_id(name)).collect()).await?;
         let call = self.call;
-        let names = names.iter().collect::<BTreeSet<&String>>();
-        scan(call, RELATIONS, |id, relation: Relation| {
-            if names.contains(&relation.from) || names.contains(&relation.to) {
-                self.delete(id);
-            }
-            Ok(())
-        })
-        .await?;
+        scan_relations_of(call, &names.iter().map(String::as_str).collect(), |id, _| self.delete(id)).await?;
         for writes in self.writes.chunks(WRITES_MAX) {
             write(call, writes).await?;
         }
@@ -371,38 +279,9 @@ async fn read<T: DeserializeOwned>(call: &Call, id: &str) -> ToolResult<Option<T
     }
 }
 
-/// Visits the documents whose ids start with `prefix`. A malformed document gives a warning, and hides no other one.
-async fn scan<T: DeserializeOwned>(
-    call: &Call,
-    prefix: &str,
-    mut visit: impl FnMut(String, T) -> ToolResult<()>,
-) -> ToolResult<()> {
-    let path = format!("/v1/docs/{}", call.memory);
-    let mut after = None;
-    loop {
-        let page: Listing = call.get(&path, json!({ "prefix": prefix, "after": after, "limit": SCAN_LEN })).await?;
-        for document in page.items {
-            let id = document.id.clone();
-            match parse(call, document) {
-                Ok(stored) => visit(id, stored)?,
-                Err(failure) => call.warn(failure.message),
-            }
-        }
-        after = page.next;
-        if after.is_none() {
-            return Ok(());
-        }
-    }
-}
-
-fn parse<T: DeserializeOwned>(call: &Call, Document { id, fields, .. }: Document) -> ToolResult<T> {
+pub(crate) fn parse<T: DeserializeOwned>(call: &Call, Document { id, fields, .. }: Document) -> ToolResult<T> {
     serde_json::from_value(Value::Object(fields)).map_err(|error| {
         let advice = "Correct that field, for example with write_document. Delete the document only if nobody needs it";
         Failure::new(format!("the document {}/{id} is not a part of a graph: {error}. {advice}", call.memory))
     })
-}
-
-fn in_order<K: Ord, T>(mut items: Vec<(K, T)>) -> Vec<T> {
-    items.sort_by(|a, b| a.0.cmp(&b.0));
-    items.into_iter().map(|(_, item)| item).collect()
 }

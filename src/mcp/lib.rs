@@ -26,6 +26,7 @@ mod memory;
 mod queues;
 mod search;
 mod server;
+mod subgraph;
 mod tool;
 
 pub use call::{Call, Events, Failure, Gateway, Reply, Request, WatchStep};

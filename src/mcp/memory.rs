@@ -1,7 +1,6 @@
 //! The tools of the knowledge graph. Their names, arguments and results are those of the reference memory server,
 //! `@modelcontextprotocol/server-memory`. `tests/mcp/reference.js` compares the two servers.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use folkmoot_contract::MemoryQuestion;
@@ -10,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::call::{Call, Failure};
-use crate::graph::{Change, Entity, Existing, Graph, ITEMS_MAX, Relation, Reviewed, review};
+use crate::graph::{Change, Entity, Existing, Graph, ITEMS_MAX, Relation, review};
 use crate::search;
+use crate::subgraph::{Entities, Reviewed};
 use crate::tool::{Answer, RESULT_BYTES_MAX, ToolResult};
 
 /// The maximum number of attempts for a change whose documents other agents delete meanwhile.
@@ -115,7 +115,7 @@ pub(crate) async fn delete_relations(call: Call, DeleteRelations { relations }: 
 pub(crate) struct ReadGraph {}
 
 pub(crate) async fn read_graph(call: Call, _: ReadGraph) -> ToolResult {
-    Ok(Graph::read(&call, None, RESULT_BYTES_MAX).await?.limited(&call).into())
+    Ok(Reviewed::whole(&call, RESULT_BYTES_MAX).await?.limited(&call).into())
 }
 
 /// Returns the entities whose name, type or facts match the query best, and their relations.
@@ -126,19 +126,23 @@ pub(crate) struct SearchNodes {
 }
 
 pub(crate) async fn search_nodes(call: Call, SearchNodes { query }: SearchNodes) -> ToolResult {
-    let all = Arc::new(Graph::read(&call, None, usize::MAX).await?);
+    let all = Arc::new(Entities::all(&call).await?);
     let memory = all.clone();
     let text = query.clone();
-    if let Some(found) = off_thread(move || search::literal(&memory.graph, &text)).await? {
-        return Ok(all.narrowed(found).limited(&call).into());
+    if let Some(entities) = off_thread(move || search::literal(&memory.shown, &text)).await? {
+        let found = Graph { relations: all.relations_of(&call, &entities).await?, entities };
+        if search::fits(&found) {
+            return Ok(all.reviewed(found).limited(&call).into());
+        }
     }
     let similar = review(&call, MemoryQuestion { text: Some(query.clone()), check: Vec::new() }).await?.similar;
     let memory = all.clone();
-    let (found, is_cut) = off_thread(move || search::ranked(&memory.graph, &query, &similar)).await?;
-    if is_cut {
+    let mut ranked = off_thread(move || search::ranked(&memory.shown, &query, &similar)).await?;
+    ranked.add_relations(all.relations_of(&call, &ranked.found.entities).await?);
+    if ranked.is_cut {
         call.warn("these are only the best matches; open_nodes returns whole entities".to_owned());
     }
-    Ok(all.narrowed(found).limited(&call).into())
+    Ok(all.reviewed(ranked.found).limited(&call).into())
 }
 
 /// A search of a large memory must not delay other requests.
@@ -153,9 +157,8 @@ pub(crate) struct OpenNodes {
 }
 
 pub(crate) async fn open_nodes(call: Call, OpenNodes { names }: OpenNodes) -> ToolResult {
-    let names: BTreeSet<String> = names.into_iter().collect();
-    let is_named = |entity: &Entity| names.contains(&entity.name);
-    Ok(Graph::read(&call, Some(&is_named), RESULT_BYTES_MAX).await?.limited(&call).into())
+    let names = names.iter().map(String::as_str).collect();
+    Ok(Reviewed::around(&call, &names, RESULT_BYTES_MAX).await?.limited(&call).into())
 }
 
 /// Runs a change of `items`, and repeats it if one of its documents was deleted meanwhile.
