@@ -37,7 +37,7 @@ async def documents(cluster: Cluster, client: Driver) -> None:
     expect(found, [f"{n:03}" for n in range(5, 120) if n != 7], client.name)
     await client.fails("bad-query", "find", collection=client.name, where="n >")
     await client.fails("bad-query", "subscribe", prefix=client.name, where="n >")
-    await client.fails("body-too-large", "subscribe", prefix=client.name, where=f"n in {list(range(3_000))}")
+    await client.fails("body-too-large", "subscribe", prefix=client.name, where=f"n in {list(range(9_000))}")
     await client.fails("no-such-path", "request", method="GET", path="/v1/nothing")
 
 

@@ -51,6 +51,22 @@ async def lost_answers(cluster: Cluster, client: Driver) -> None:
         expect((await client.ok("get", name=name))["fields"], {"count": 10}, name)
 
 
+async def tasks_and_messages(cluster: Cluster, client: Driver) -> None:
+    """Pushes and messages share a request too. Each counts once if the request is repeated."""
+    for kind in ("answer", "request", "late"):
+        name = f"together-{client.name}-{kind}"
+        pushes: list[Command] = [("push", {"queue": name, "payload": n}) for n in range(8)]
+        message = {"to": name, "sender": name, "priority": "normal"}
+        sends: list[Command] = [("send", {**message, "body": n}) for n in range(8)]
+        results = await _at_once(client, pushes + sends, trap=kind)
+        expect([it for it in results if "ok" not in it], [], name)
+        expect({it[2].partition("?")[0] for it in client.network.writes}, {"POST /v1/writes"}, f"{name}: the requests")
+        tasks = (await cluster.nodes[0].ask("GET", f"/v1/tasks?queue={name}"))["items"]
+        expect({it["id"]: it["payload"] for it in tasks}, {results[n]["ok"]: n for n in range(8)}, name)
+        messages = (await cluster.nodes[0].ask("GET", f"/v1/inboxes/{name}"))["items"]
+        expect([it["body"] for it in messages if it["from"] == name], list(range(8)), name)
+
+
 async def scopes(cluster: Cluster, client: Driver) -> None:
     collection = f"scoped-{client.name}"
     grant = ["--role=write", f"--collections={collection}", "--bearer"]
@@ -73,4 +89,4 @@ async def _at_once(client: Driver, commands: list[Command], trap: str | None = N
     return [await client.result(it) for it in sent]
 
 
-OF_ONE_CLIENT = [own_results, lost_answers, scopes]
+OF_ONE_CLIENT = [own_results, lost_answers, tasks_and_messages, scopes]

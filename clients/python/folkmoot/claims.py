@@ -49,7 +49,7 @@ class Claimant:
             return at_once(is_provisional) | {"wait_ms": round(turn * 1000)}
 
         def at_once(_: bool) -> Object:
-            return {"host": self._host, **given(other_queues=list(others) or None)}
+            return self._members_for(others)
 
         path = f"/v1/queues/{segment(name)}/claim"
         while True:
@@ -61,6 +61,10 @@ class Claimant:
             if task or turn == wait:
                 return task
             wait -= turn
+
+    def in_report(self, name: str, others: Sequence[str]) -> Object:
+        """The same claim, as a member of a report. It does not wait."""
+        return {"queue": name, "worker": self.worker, "lease_ms": round(self._lease * 1000)} | self._members_for(others)
 
     async def by_id(self, task: Object) -> AsyncTask | None:
         """Claims the task that a node has just shown."""
@@ -75,6 +79,9 @@ class Claimant:
                     raise
                 refusals.append(error)
         raise refusals[0]
+
+    def _members_for(self, others: Sequence[str]) -> Object:
+        return {"host": self._host, **given(other_queues=list(others) or None)}
 
     def _routes(self) -> Iterator[Route]:
         """The usual route, and then one to each other node, for as long as the nodes withhold their tasks."""
@@ -97,7 +104,7 @@ class Claimant:
 
         def request_of(is_provisional: bool) -> Request:
             body = {"worker": self.worker, "lease_ms": round(self._lease * 1000), **members(is_provisional)}
-            return Request.of("POST", path, body, undo=lambda it: _return(task_of(it)))
+            return Request.of("POST", path, body, undo=lambda it: return_unused(task_of(it)))
 
         claim = await route.insist(request_of, timeout, on_failure=on_failure)
         self.drained = claim.get("drained")
@@ -128,7 +135,7 @@ class Claiming:
 
     async def undo(self) -> None:
         grant = self._holding.grant
-        grant.then(lambda: self._nodes.hold(lambda: _return(grant.result()), undoes=True))
+        grant.then(lambda: self._nodes.hold(lambda: return_unused(grant.result()), undoes=True))
         await self._holding.leave(WITHDRAWAL_WAIT)
         await self._nodes.settle(self._holding.undo_wait)
 
@@ -137,7 +144,7 @@ class Claiming:
         self._holding.failure = failure
 
 
-async def _return(task: AsyncTask | None) -> None:
+async def return_unused(task: AsyncTask | None) -> None:
     """Gives back a task whose claimant has stopped waiting."""
     if task:
         with suppress(FolkmootError), task._nodes.driver.until(seconds=RELEASE_MAX):

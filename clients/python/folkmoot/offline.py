@@ -120,6 +120,10 @@ class Route:
         request = request_of(False)
         raise Unavailable(f"no node confirmed {request.method} {request.path} in time{cause}")
 
+    def branch(self) -> "Route":
+        """The route of a claim that came with the last answer."""
+        return Route(self._offline, self.node, self.is_provisional)
+
     def _start(self, usual: int) -> tuple[int, bool]:
         if self.is_provisional and self.node is not None:
             return self.node, True

@@ -130,8 +130,9 @@ class AsyncQueue:
         stops its handlers, and gives their tasks back. These attempts do not count.
         """
         check_handler(handler)
-        claimant = Claimant(self._writes, self._offline, worker, lease)
-        await Worker(self._writes, partial(self._claim, claimant, list(other_queues)), handler, concurrency).run()
+        claimant, others = Claimant(self._writes, self._offline, worker, lease), list(other_queues)
+        claim, next_claim = partial(self._claim, claimant, others), claimant.in_report(self._name, others)
+        await Worker(self._writes, claim, next_claim, handler, concurrency).run()
 
     def _set(self, **settings: bool) -> Future[None]:
         return self._writes.add(Request.of("PATCH", self._path, settings), lambda _: None)

@@ -16,7 +16,8 @@ WRITES_MAX, BYTES_MAX, WRITE_BYTES_MAX = 256, 64 << 10, 16 << 10
 # Any other parameter or header may make a write wait for something that the others do not need.
 _HEADERS = {"content-type", "if-match", "if-none-match", marks.HEADER}
 _route = re.compile(
-    r"(?:(?:PUT|PATCH|DELETE) /v1/docs/[\w.~/%-]+|POST /v1/batch)"
+    r"POST /v1/(?:queues|tasks)/[\w.~%-]+|"
+    r"(?:(?:PUT|PATCH|DELETE) /v1/docs/[\w.~/%-]+|POST /v1/(?:batch|messages))"
     r"(?:[?&](?:durability=(memory|local|replicas%3A\d+)|upsert=true|diff=true))*",
     re.ASCII,
 ).fullmatch

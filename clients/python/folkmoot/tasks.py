@@ -9,7 +9,7 @@ from .errors import FolkmootError, LeaseEnded, Refused, is_temporary
 from .nodes import RELEASE_MAX
 from .offline import Route
 from .request import Request, segment
-from .resources import given
+from .resources import Object, given
 from .session import log
 from .writes import Writes
 
@@ -24,7 +24,7 @@ class _TaskLease(leases.Lease):
 
     def __init__(self, writes: Writes, route: Route, path: str, claim: Any, length: float, asked: float) -> None:
         super().__init__(writes, path, claim, length, LeaseEnded, asked)
-        self._route, self._attempt_id = route, claim["task"].get("attempt_id")
+        self.route, self._attempt_id = route, claim["task"].get("attempt_id")
         self.is_offline = bool(claim["task"].get("offline"))
         self.is_provisional = bool(claim["task"].get("provisional"))
         timeout_ms = claim["task"].get("timeout_ms")
@@ -37,8 +37,8 @@ class _TaskLease(leases.Lease):
         # A progress report hands nothing over, and is not worth the wait for a repair.
         is_needed = not path.endswith("/progress")
         clock, pause_max = self.clock if is_needed else None, self.length / 10
-        answer = await self._route.insist(lambda _: request, timeout, seconds, pause_max, clock, is_patient=is_needed)
-        self.is_provisional = self._route.is_provisional
+        answer = await self.route.insist(lambda _: request, timeout, seconds, pause_max, clock, is_patient=is_needed)
+        self.is_provisional = self.route.is_provisional
         return answer
 
     async def _insist(self, method: str, members: dict[str, Any], timeout: float, seconds: float) -> Any:
@@ -82,7 +82,8 @@ class AsyncTask:
         self.attempt_id: str | None = claim["task"].get("attempt_id")
         self.attempts: list[dict[str, Any]] = claim["task"].get("attempts", [])
         self.results: dict[str, Any] = claim.get("results", {})
-        self._nodes, self._path, self._is_reported = writes.nodes, f"/v1/tasks/{segment(self.id)}", False
+        self._nodes, self._writes = writes.nodes, writes
+        self._path, self._is_reported = f"/v1/tasks/{segment(self.id)}", False
         self._lease = _TaskLease(writes, route, f"{self._path}/claim", claim, lease, asked)
         self.offline, self.writes_may_be_missing = self._lease.is_offline, self._lease.writes_may_be_missing
         self.timeout = self._lease.timeout
@@ -120,19 +121,32 @@ class AsyncTask:
 
     async def fail(self, error: str, *, retry: bool = True) -> None:
         """Ends this attempt. With `retry`, the task returns to its queue if it has attempts left."""
-        # A node refuses a lone surrogate. Python puts one into a file name that is not UTF-8.
-        error = error[:ERROR_LEN_MAX].encode(errors="replace").decode()
-        await self._report("POST", "fail", RELEASE_MAX, error=error, retry=retry)
+        await self._fail(error, retry)
 
     async def give_back(self, *, cancelled: bool = False) -> None:
         """Returns the task to its queue, and the attempt does not count. With `cancelled`, the task ends instead."""
         await self._report("DELETE", "claim", FLUSH_TIME, cancelled=cancelled)
 
-    async def _report(self, method: str, action: str, flush_time: float | None, **body: Any) -> None:
+    async def _fail(self, error: str, retry: bool, next_claim: Object | None = None) -> "AsyncTask | None":
+        # A node refuses a lone surrogate. Python puts one into a file name that is not UTF-8.
+        error = error[:ERROR_LEN_MAX].encode(errors="replace").decode()
+        return await self._report("POST", "fail", RELEASE_MAX, next_claim, error=error, retry=retry)
+
+    async def _report(
+        self, method: str, action: str, flush_time: float | None, next_claim: Object | None = None, **body: Any
+    ) -> "AsyncTask | None":
+        """With `next_claim`, it returns a further task if one is ready."""
         if flush_time:
             await self._lease.flush(flush_time)
-        await self._call(method, action, body, inf)
+        # A node of version 0.5 gives no `attempt_id`, and would refuse `next`.
+        if next_claim and self.attempt_id:
+            body["next"] = next_claim
+        asked = leases.now()
+        answer = await self._call(method, action, body, inf)
         self._is_reported = True
+        if not (claim := answer.get("next")):
+            return None
+        return AsyncTask(self._writes, self._lease.route.branch(), claim, self._lease.length, asked)
 
     async def _call(self, method: str, action: str, body: Any, seconds: float) -> Any:
         # A node that hangs must leave enough of the lease to ask another node.

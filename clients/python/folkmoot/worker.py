@@ -8,11 +8,13 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from .claims import return_unused
 from .drivers import Flag, Work, watching
 from .errors import FolkmootError, LeaseEnded, Refused, Unavailable, WrongHandler
 from .leases import Holding
-from .nodes import RELEASE_MAX
+from .nodes import RELEASE_MAX, Nodes
 from .request import encode
+from .resources import Object
 from .session import log
 from .signals import awaits_workers, delaying_sigterm, is_signalled
 from .tasks import FLUSH_TIME, AsyncTask
@@ -31,10 +33,18 @@ Handler = Callable[[AsyncTask], Awaitable[Any]]
 
 
 class Worker:
-    """Has one claim under way at a time. The node answers it when a task fits, so free capacity costs no requests."""
+    """Has one waiting claim at a time. The node answers it when a task fits, so free capacity costs no requests.
+
+    While the queue has more tasks, each report takes the next one with `next_claim`, so a task costs one request.
+    """
 
     def __init__(
-        self, writes: Writes, claim: Work[AsyncTask | None], handler: Handler, concurrency: int | None
+        self,
+        writes: Writes,
+        claim: Work[AsyncTask | None],
+        next_claim: Object,
+        handler: Handler,
+        concurrency: int | None,
     ) -> None:
         if concurrency is not None and concurrency < 1:
             raise ValueError(f"`concurrency` must be 1 or more, and not {concurrency}")
@@ -45,7 +55,10 @@ class Worker:
         # Ends the claim that is under way.
         self._withdrawal = Flag[None]()
         # The attempts that run beside the loop. One that has raised an error stays.
-        self._running = dict[Flag[None], AsyncTask]()
+        self._running = list[Flag[None]]()
+        # The tasks that they have now.
+        self._beside = set[AsyncTask]()
+        self._spares = _Spares(self._nodes, next_claim, self._takes_tasks)
 
     async def run(self) -> None:
         nodes, idle, stop = self._nodes, self._idle, self._stop
@@ -62,6 +75,7 @@ class Worker:
                 stop.set()
                 for job in self._running:
                     await nodes.driver.wait(job)
+                await self._spares.give_all_back()
             await nodes.settle(RELEASE_MAX)
             if is_signalled() and not await self._writes.flush(FLUSH_TIME):
                 log.warning("%d writes are still queued: the signal will drop them", len(self._writes))
@@ -77,8 +91,8 @@ class Worker:
     async def _serve(self) -> None:
         while not self._idle:
             self._withdrawal = Flag()
-            self._running = {job: task for job, task in self._running.items() if not job or job.error}
-            if self._idle or self._is_full():
+            self._running = [job for job in self._running if not job or job.error]
+            if not self._takes_tasks() or len(self._running) >= (self._concurrency or RUNNING_MAX):
                 await self._nodes.driver.wait(self._idle, *self._running)
                 continue
             try:
@@ -89,38 +103,91 @@ class Worker:
         for job in self._running:
             await self._nodes.driver.join(job)
 
-    def _is_full(self) -> bool:
+    def _takes_tasks(self) -> bool:
         # The node frees the resources of an attempt with its lease, even if the handler has not stopped yet.
-        is_overdue = any(_must_stop(task) for task in self._running.values())
-        return is_overdue or len(self._running) >= (self._concurrency or RUNNING_MAX)
+        return not self._idle and not any(map(_must_stop, self._beside.copy()))
 
     async def _take_next(self) -> None:
-        attempt = _Attempt(self._handler, self._idle, self._stop)
-        holding = Holding(self._nodes, self._claim, attempt.keep, self._withdrawal)
-        try:
-            task = await holding.enter(inf)
-            if task and self._runs_beside(task):
-                task._lease.stop.then(lambda: self._withdrawal.set() if _must_stop(task) else None)
-                self._running[self._nodes.driver.branch(partial(self._finish, attempt, holding, task))] = task
-                return
-            await attempt.run(task)
-            await holding.leave()
-        except BaseException:
-            await holding.leave(2 * RELEASE_MAX)
-            raise
+        """Claims a task. Runs it and those that follow from its report, unless they belong beside the loop."""
+        attempt: _Attempt | None = self._new_attempt(self._claim, self._withdrawal)
+        while attempt:
+            try:
+                task = await attempt.holding.enter(inf)
+                if task and self._runs_beside(task):
+                    self._watch(task)
+                    self._running.append(self._nodes.driver.branch(partial(self._finish, attempt, task)))
+                    return
+                await attempt.run(task)
+                await attempt.holding.leave()
+            except BaseException:
+                await attempt.holding.leave(2 * RELEASE_MAX)
+                raise
+            attempt = self._attempt_after(attempt)
 
     def _runs_beside(self, task: AsyncTask) -> bool:
         """No capacity limits the tasks that need nothing. So by default, the loop runs such a task itself."""
         return bool(task.requires.get("needs")) if self._concurrency is None else self._concurrency > 1
 
-    async def _finish(self, attempt: "_Attempt", holding: Holding[AsyncTask | None], task: AsyncTask) -> None:
+    async def _finish(self, attempt: "_Attempt", task: AsyncTask | None) -> None:
+        """Runs a task beside the loop, and then those that follow from its report."""
         try:
-            await attempt.run(task)
-            await holding.leave()
+            while True:
+                await attempt.run(task)
+                await attempt.holding.leave()
+                self._beside.difference_update([task])
+                if not (following := self._attempt_after(attempt)):
+                    return
+                attempt = following
+                if task := await attempt.holding.enter(inf):
+                    self._watch(task)
         except BaseException:
             self._stop.set()
-            await holding.leave(2 * RELEASE_MAX)
+            await attempt.holding.leave(2 * RELEASE_MAX)
             raise
+
+    def _watch(self, task: AsyncTask) -> None:
+        """Takes no new task from the moment at which the handler of this one must stop."""
+        self._beside.add(task)
+        task._lease.stop.then(lambda: self._withdrawal.set() if _must_stop(task) else None)
+
+    def _new_attempt(self, claim: Work[AsyncTask | None], withdrawal: Flag[None]) -> "_Attempt":
+        return _Attempt(self._nodes, claim, withdrawal, self._handler, self._idle, self._stop, self._spares)
+
+    def _attempt_after(self, last: "_Attempt") -> "_Attempt | None":
+        # The task is here already, so there is no wait to withdraw.
+        return self._new_attempt(partial(self._spares.take, last), Flag()) if last in self._spares.tasks else None
+
+
+class _Spares:
+    """The tasks that reports have claimed, until their attempts begin. Whoever removes one is responsible for it."""
+
+    def __init__(self, nodes: Nodes, claim: Object, is_wanted: Callable[[], bool]) -> None:
+        self._nodes, self._claim, self._is_wanted = nodes, claim, is_wanted
+        # Each task is under the attempt whose report has claimed it.
+        self.tasks = dict[_Attempt, AsyncTask]()
+
+    def claim_after(self, task: AsyncTask) -> Object | None:
+        """The claim for the report of this task. The resources that a task frees are for the claim that waits."""
+        return self._claim if self._is_wanted() and not task.requires.get("needs") else None
+
+    async def add(self, last: "_Attempt", task: AsyncTask) -> None:
+        # Check only afterwards. A worker that ends at this moment then either finds the task, or is noticed here.
+        self.tasks[last] = task
+        if not self._is_wanted():
+            await self._give_back(last)
+
+    async def take(self, last: "_Attempt") -> AsyncTask | None:
+        if not self._is_wanted():
+            await self._give_back(last)
+        return self.tasks.pop(last, None)
+
+    async def give_all_back(self) -> None:
+        for last in self.tasks.copy():
+            await self._give_back(last)
+
+    async def _give_back(self, last: "_Attempt") -> None:
+        if task := self.tasks.pop(last, None):
+            await self._nodes.driver.wait(self._nodes.hold(partial(return_unused, task), undoes=True))
 
 
 def _must_stop(task: AsyncTask) -> bool:
@@ -140,9 +207,20 @@ def check_handler(handler: Callable[..., Any]) -> None:
 class _Attempt:
     """`run` calls the handler. Meanwhile `keep` renews the lease, and then reports the outcome."""
 
-    def __init__(self, handler: Handler, idle: Flag[None], stop: Flag[None]) -> None:
+    def __init__(
+        self,
+        nodes: Nodes,
+        claim: Work[AsyncTask | None],
+        withdrawal: Flag[None],
+        handler: Handler,
+        idle: Flag[None],
+        stop: Flag[None],
+        spares: _Spares,
+    ) -> None:
+        self.holding, self._spares = Holding(nodes, claim, self.keep, withdrawal), spares
         self._handler, self._idle, self._stop, self._outcome, self._is_stopped = handler, idle, stop, Flag[Any](), True
         self._overrun: LeaseEnded | None = None
+        self._next_claim: Object | None = None
 
     async def run(self, task: AsyncTask | None) -> None:
         if not task:
@@ -170,57 +248,68 @@ class _Attempt:
         if not task:
             return
         await task._lease.keep(holding.ready, holding.left)
-        # A node accepts a report until another worker has the task, so also after the end of the lease.
         try:
-            if not self._stop:
-                with task._nodes.driver.until(self._stop):
-                    return await self._report(task, inf)
-            with task._nodes.driver.until(seconds=min(max(task._lease.until(1), RELEASE_MAX), task._nodes.timeout)):
-                return await self._report(task, FLUSH_TIME)
-            raise Unavailable("the worker stops")
+            if following := await self._report_in_time(task):
+                await self._spares.add(self, following)
         except FolkmootError as error:
             log.warning("lost the task %s, so it may run again: %s", task.id, error)
 
-    async def _report(self, task: AsyncTask, flush_time: float) -> None:
+    async def _report_in_time(self, task: AsyncTask) -> AsyncTask | None:
+        """A node accepts a report until another worker has the task, so also after the end of the lease."""
+        if not self._stop:
+            with task._nodes.driver.until(self._stop):
+                return await self._report(task, inf)
+        with task._nodes.driver.until(seconds=min(max(task._lease.until(1), RELEASE_MAX), task._nodes.timeout)):
+            return await self._report(task, FLUSH_TIME)
+        raise Unavailable("the worker stops")
+
+    async def _report(self, task: AsyncTask, flush_time: float) -> AsyncTask | None:
+        """Returns the task that the report has claimed, if any."""
         lease, error = task._lease, self._outcome.error
         if task._is_reported:
-            return
+            return None
         if isinstance(error, WrongHandler) and error.results:
-            return await _complete(task, flush_time, *error.results)
+            return await self._complete(task, flush_time, *error.results)
         loss = lease.stop.result() if lease.stop else None
         # The outcome must not depend on whether the language could stop the handler.
         if self._overrun and not lease.is_cancelled:
             log.warning("attempt %d of the task %s failed: %s", task.attempt, task.id, self._overrun)
-            return await task.fail(str(self._overrun))
+            return await task._fail(str(self._overrun), True, self._claim_after(task))
         if self._outcome and error is None:
             # A handler that was told to stop may have returned early. Only a result shows that it has finished.
             if not (loss and lease.is_heeded) or (self._outcome.result() is not None and not lease.is_cancelled):
-                return await _complete(task, flush_time, self._outcome.result())
+                return await self._complete(task, flush_time, self._outcome.result())
         if lease.is_cancelled or self._is_stopped or not self._outcome:
-            return await task.give_back(cancelled=lease.is_cancelled)
+            await task.give_back(cancelled=lease.is_cancelled)
+            return None
         log.warning("attempt %d of the task %s failed", task.attempt, task.id, exc_info=loss or error)
-        await task.fail(_describe(loss or error))
+        return await task._fail(_describe(loss or error), True, self._claim_after(task))
 
-
-async def _complete(task: AsyncTask, flush_time: float, result: Any) -> None:
-    """If the result cannot be stored, the task fails for good. Another attempt would only repeat the work."""
-    # A task that is done never runs again, so its writes must arrive first.
-    if not await task._lease.flush(flush_time):
-        log.warning("giving the task %s back, because the worker stops before its writes are sent", task.id)
-        return await task._report("DELETE", "claim", None)
-    try:
-        encode(result)
-    except Exception as error:
-        cause = _describe(error)
-    else:
+    async def _complete(self, task: AsyncTask, flush_time: float, result: Any) -> AsyncTask | None:
+        """If the result cannot be stored, the task fails for good. Another attempt would only repeat the work."""
+        # A task that is done never runs again, so its writes must arrive first.
+        if not await task._lease.flush(flush_time):
+            log.warning("giving the task %s back, because the worker stops before its writes are sent", task.id)
+            return await task._report("DELETE", "claim", None)
         try:
-            return await task._report("POST", "complete", None, result=result)
-        except Refused as error:
-            if error.status not in (400, 413, 422):
-                raise
-            cause = str(error)
-    log.warning("cannot store the result of the task %s: %s", task.id, cause)
-    await task.fail(f"the work is done, but its result cannot be stored: {cause}", retry=False)
+            encode(result)
+        except Exception as error:
+            cause = _describe(error)
+        else:
+            try:
+                return await task._report("POST", "complete", None, self._claim_after(task), result=result)
+            except Refused as error:
+                if error.status not in (400, 413, 422):
+                    raise
+                cause = str(error)
+        log.warning("cannot store the result of the task %s: %s", task.id, cause)
+        why = f"the work is done, but its result cannot be stored: {cause}"
+        return await task._fail(why, False, self._claim_after(task))
+
+    def _claim_after(self, task: AsyncTask) -> Object | None:
+        """A report that a stop has interrupted may have claimed a task. Only a repeat with the claim tells which."""
+        self._next_claim = self._next_claim or self._spares.claim_after(task)
+        return self._next_claim
 
 
 def _describe(error: BaseException | None) -> str:

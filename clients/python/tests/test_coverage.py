@@ -79,6 +79,8 @@ def test_rust_has_each_operation_or_leaves_it_to_request(operations: dict[str, t
         return re.sub(r"(/\*)+", "/*", re.sub(r"{\w*}", "", re.sub(r"/{\w*}", "/*", path)))
 
     source = "".join(it.read_text().partition("#[cfg(test)]")[0] for it in ROOT.glob("src/client/*.rs"))
+    # The reports of tasks share a function, which takes the end of the path.
+    source += "".join(f'"/v1/tasks/{{}}/{verb}"' for verb in re.findall(r'\.report\(id, "(\w+)"', source))
     # A path without a method belongs to a function that is written by hand.
     routes = {(method, shape(path)) for method, path in re.findall(r'(?:= ([A-Z]+) )?"(/[^"? ]+)', source)}
     left = [id for id, (method, path) in operations.items() if not {(method, shape(path)), ("", shape(path))} & routes]

@@ -150,6 +150,40 @@ def test_a_name_with_dots_filters_a_nested_field(nodes: list[str], collection: s
             assert keys(store.search(NOTES, filter={"by.age": wanted})) == list(found)
 
 
+def test_a_list_of_namespaces_leaves_the_items_unread(
+    nodes: list[str], collection: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pages, page_of = list[int](), Items._page
+
+    async def counting(items: Items, **params: Any) -> Any:
+        page = await page_of(items, **params, explain="true")
+        pages.append(page["explain"]["examined"])
+        return page
+
+    def listed(**options: Any) -> tuple[list[str], list[int]]:
+        pages.clear()
+        return ["/".join(it) for it in store.list_namespaces(**options)], pages
+
+    places = [(("a",), key) for key in range(150)] + [(("b", "x"), key) for key in range(150)]
+    places += [(("c", "x", str(n)), 1) for n in range(450)] + [(("c", label), 1) for label in ("x-", "x0")]
+    with FolkmootStore(nodes[0], collection=collection) as store:
+        store.batch([PutOp(namespace, str(key), {}) for namespace, key in places])
+        monkeypatch.setattr(Items, "_page", counting)
+        assert listed(limit=3) == (["a", "b/x", "c/x/0"], [454])
+        assert listed(max_depth=1) == (["a", "b", "c"], [3])
+        assert listed(prefix=("c",), max_depth=2) == (["c/x", "c/x-", "c/x0"], [3])
+        assert listed(max_depth=2) == (["a", "b/x", "c/x", "c/x-", "c/x0"], [101, 1])
+        assert listed(suffix=("99",), max_depth=1)[0] == ["c"]
+
+
+def test_an_expired_item_does_not_hide_its_namespace(nodes: list[str], collection: str) -> None:
+    with FolkmootStore(nodes[0], collection=collection) as store:
+        store.batch([PutOp(tuple(labels), "1", {}, ttl=-1) for labels in ("a", "ax", "bx", "c")])
+        store.batch([PutOp(tuple(labels), "2", {}) for labels in ("a", "by")])
+        assert store.list_namespaces() == [("a",), ("b", "y")]
+        assert store.list_namespaces(max_depth=1) == [("a",), ("b",)]
+
+
 def test_gathered_calls_travel_together_and_fail_alone(nodes: list[str], collection: str, requests: list[str]) -> None:
     embedded: list[int] = []
 

@@ -110,6 +110,7 @@ export class Backlog {
 
   /** Displaces the newest writes of the priority `low`, but only if that makes enough room. */
   private makeRoom(write: Write, priority: Priority): void {
+    if (this.length < this.writesMax && this.bytes + write.bytes <= BYTES_MAX) return;
     const low = priority === "low" ? [] : [...this.lanes.at(-1)!];
     const spare = low.filter((other) => !this.sent.has(other) && !write.sharesDocument(other));
     const displaced: Write[] = [];

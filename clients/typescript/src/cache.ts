@@ -5,7 +5,8 @@ import { RELEASE_MS_MAX } from "./holders.js";
 import { parse, stringify } from "./json.js";
 import { type CallOptions, type Nodes, type RequestOptions, request, segment } from "./nodes.js";
 import { checkOptions, signalOf } from "./options.js";
-import { type Session, scope, sleep } from "./retry.js";
+import type { Session } from "./retry.js";
+import { type Signal, scope, sleep } from "./scopes.js";
 import type { Writes } from "./writes.js";
 
 /** The lease for a computation, and the longest wait of one lookup. */
@@ -45,11 +46,11 @@ export class Waiters {
    * Each name takes at most one place, so that a popular key does not delay the others.
    * At the deadline, the caller continues without a place. Its lookup then does not wait.
    */
-  async inTurn<T>(name: string, deadline: number, lookUp: () => Promise<T>, signal?: AbortSignal): Promise<T> {
+  async inTurn<T>(name: string, deadline: number, lookUp: () => Promise<T>, signal?: Signal): Promise<T> {
     const timer = scope([signal], deadline - performance.now());
-    const late = new Promise((resolve) => timer.signal.addEventListener("abort", resolve));
+    const late = new Promise<void>((resolve) => timer.listen(resolve));
     while (this.#running.has(name) || this.#running.size >= WAITING_MAX) {
-      if (timer.signal.aborted) return lookUp();
+      if (timer.aborted) return lookUp();
       await Promise.race([late, this.#running.get(name) ?? Promise.race(this.#running.values())]);
     }
     timer.abort();
@@ -139,11 +140,11 @@ export class Cache<V = unknown> {
     return this.#invalidate({}, signalOf("invalidateAll", options));
   }
 
-  async #invalidate(selection: object, signal?: AbortSignal): Promise<number> {
+  async #invalidate(selection: object, signal?: Signal): Promise<number> {
     return (await this.writes.add(request("DELETE", this.#path, { body: selection }), "normal", signal)).removed;
   }
 
-  #awaitInvalidations(signal?: AbortSignal): Promise<void> {
+  #awaitInvalidations(signal?: Signal): Promise<void> {
     return this.writes.awaitEarlier(request("GET", this.#path), signal);
   }
 
@@ -161,7 +162,7 @@ export class Cache<V = unknown> {
   }
 
   /** Sends one lookup that waits. If the node is too busy, it answers at once, and this call pauses instead. */
-  async #waitFor(key: string, deadline: number, signal: AbortSignal): Promise<any> {
+  async #waitFor(key: string, deadline: number, signal: Signal): Promise<any> {
     const until = Math.min(deadline, performance.now() + Math.min(LEASE_MS, this.nodes.timeoutMs / 2));
     const leftMs = () => Math.max(0, Math.ceil(until - performance.now()));
     const lookUp = (waitMs: number) => this.#lookUp(key, waitMs, signal);
@@ -174,7 +175,7 @@ export class Cache<V = unknown> {
     return answer;
   }
 
-  async #lookUp(key: string, waitMs: number, signal?: AbortSignal): Promise<any> {
+  async #lookUp(key: string, waitMs: number, signal?: Signal): Promise<any> {
     signal?.throwIfAborted();
     const lookup = request("POST", `${this.#path}/lookup`, { body: { key, lease_ms: LEASE_MS, wait_ms: waitMs } });
     lookup.lane = waitMs ? "none" : "calls";

@@ -6,7 +6,7 @@ import { RELEASE_MS_MAX } from "./holders.js";
 import { type Nodes, type Request, request, segment } from "./nodes.js";
 import { type Offline, Route, SEARCH_INTERVAL_MS } from "./offline.js";
 import type { ApiObject } from "./resources.js";
-import { scope } from "./retry.js";
+import { type Signal, scope } from "./scopes.js";
 import { Task } from "./tasks.js";
 import type { Writes } from "./writes.js";
 
@@ -50,14 +50,14 @@ export class Claimant<P> {
   }
 
   /** Without `waitMs`, it waits through any outage, and then for as long as a node allows. */
-  fromQueues(name: string, others: readonly string[] = [], signal?: AbortSignal, waitMs?: number) {
+  fromQueues(name: string, others: readonly string[] = [], signal?: Signal, waitMs?: number) {
     const path = `/v1/queues/${segment(name)}/claim`;
-    const named = { host: HOST, other_queues: others.length ? others : undefined };
+    const named = membersFor(others);
     const deadline = performance.now() + (waitMs ?? CLAIM_WAIT_MS_MAX);
     const leftMs = () => Math.max(Math.round(deadline - performance.now()), 0);
     // True if the last request has waited for less time than it could.
     let isShortened = false;
-    const askAround = async (ms: number, limit: AbortSignal) => {
+    const askAround = async (ms: number, limit: Signal) => {
       let members: Members = (isProvisional) => {
         // A long wait would hide that this node withholds tasks, or that another one has a quorum again.
         const isShort = isProvisional || this.offline.node !== undefined || this.nodes.urls.length > 1;
@@ -85,8 +85,13 @@ export class Claimant<P> {
     });
   }
 
+  /** The same claim, as a member of a report. It does not wait. */
+  inReport(queue: string, others: readonly string[] = []): object {
+    return { queue, worker: this.worker, lease_ms: this.leaseMs, ...membersFor(others) };
+  }
+
   /** Claims the task that a node has just shown. */
-  byId(task: ApiObject, signal?: AbortSignal): Promise<Task<P>> {
+  byId(task: ApiObject, signal?: Signal): Promise<Task<P>> {
     // A node of version 0.5 shows no `round`, and would refuse the member.
     const members = () => ("round" in task ? { host: HOST } : {});
     return this.hold(undefined, signal, async (limit) => {
@@ -104,11 +109,11 @@ export class Claimant<P> {
   }
 
   /** Keeps the client open during a claim. */
-  private hold<T>(waitMs = Infinity, signal: AbortSignal | undefined, claim: (limit: AbortSignal) => Promise<T>) {
-    const stop = scope([this.nodes.holders.stopping.signal, signal]);
+  private hold<T>(waitMs = Infinity, signal: Signal | undefined, claim: (limit: Signal) => Promise<T>) {
+    const stop = scope([this.nodes.holders.stopping, signal]);
     return this.nodes.holders
-      .hold(this.nodes.within(waitMs, stop.signal, claim, () => this.failure))
-      .catch((error) => Promise.reject(stop.signal.aborted ? new Unavailable("the client is closing") : error))
+      .hold(this.nodes.within(waitMs, stop, claim, () => this.failure))
+      .catch((error) => Promise.reject(stop.aborted ? new Unavailable("the client is closing") : error))
       .catch((error) => Promise.reject(signal?.aborted ? signal.reason : error))
       .finally(() => stop.abort());
   }
@@ -124,13 +129,13 @@ export class Claimant<P> {
     }
   }
 
-  private async ask(route: Route, path: string, members: Members, waitMs: number, signal: AbortSignal) {
+  private async ask(route: Route, path: string, members: Members, waitMs: number, signal: Signal) {
     const { nodes, home } = this;
     const asked = now();
     const taskOf = (claim: ApiObject) => new Task<P>(nodes, this.writes, route, claim, this.leaseMs, asked);
     const requestOf = (isProvisional: boolean): Request => {
       const body = { worker: this.worker, lease_ms: this.leaseMs, ...members(isProvisional) };
-      const undo = async (claim?: ApiObject) => claim?.task && this.giveBack(taskOf(claim));
+      const undo = async (claim?: ApiObject) => claim?.task && returnUnused(nodes, taskOf(claim));
       return { ...request("POST", path, { body }), lane: waitMs ? "none" : "calls", undo };
     };
     const onFailure = (error: FolkmootError) => (this.failure = error);
@@ -140,11 +145,15 @@ export class Claimant<P> {
     this.home = claim.task && route.node === home ? home : undefined;
     return claim.task ? taskOf(claim) : undefined;
   }
+}
 
-  /** Gives back a task whose claimant has stopped waiting. */
-  private async giveBack(task: Task<P>): Promise<void> {
-    await task.giveBack({ signal: AbortSignal.timeout(RELEASE_MS_MAX) }).catch(() => {
-      this.nodes.warn(`could not give the task ${task.id} back: it returns to its queue when its lease has ended`);
-    });
-  }
+/** Gives back a task whose claimant has stopped waiting. */
+export async function returnUnused(nodes: Nodes, task: Task): Promise<void> {
+  await task.giveBack({ signal: AbortSignal.timeout(RELEASE_MS_MAX) }).catch(() => {
+    nodes.warn(`could not give the task ${task.id} back: it returns to its queue when its lease has ended`);
+  });
+}
+
+function membersFor(otherQueues: readonly string[]): ApiObject {
+  return { host: HOST, other_queues: otherQueues.length ? otherQueues : undefined };
 }

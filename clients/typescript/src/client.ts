@@ -61,7 +61,9 @@ export const OPTIONS = [
 
 /** All clients of a page share it, and so its limits. */
 const BROWSER: Platform = {
-  fetch: (url, init) => fetch(url, init),
+  // Libraries that wrap `fetch` copy its options, and would lose a getter such as `signal`.
+  fetch: (url, { method, headers, body, signal, redirect, cache }) =>
+    fetch(url, { method, headers, body, signal, redirect, cache }),
   // A browser does not say whether a failed request was sent.
   unsent: () => undefined,
   socket: (url) => new WebSocket(socketUrl(url)),
@@ -105,7 +107,7 @@ export class Client {
     this.capacity = new Capacity(this, this.#nodes);
     this.workers = new Workers(this, this.#nodes);
     this.vms = new Vms(this, this.#nodes);
-    platform.attach?.(this.#nodes.closing.signal);
+    platform.attach?.(this.#nodes.closing);
   }
 
   /**

@@ -1,6 +1,6 @@
 // The clock of leases.
 
-import { sleep } from "./retry.js";
+import { type Signal, sleep } from "./scopes.js";
 
 /** Timers stop while the host is suspended. So `sleepUntil` reads the clock at least this often. */
 const LOOK_MS = 100;
@@ -29,6 +29,6 @@ export function now(): number {
 }
 
 /** Waits until `leftMs` returns 0 or less. Ends early, without an error, if `signal` aborts. */
-export async function sleepUntil(leftMs: () => number, signal: AbortSignal): Promise<void> {
+export async function sleepUntil(leftMs: () => number, signal: Signal): Promise<void> {
   while (!signal.aborted && leftMs() > 0) await sleep(Math.min(leftMs(), LOOK_MS), signal);
 }

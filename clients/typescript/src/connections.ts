@@ -1,6 +1,6 @@
 // Bounds the connections of a client, and keeps some of them free for the requests that must not wait.
 
-import { onAbort, scope, sleep } from "./retry.js";
+import { type Signal, onAbort, scope, sleep } from "./scopes.js";
 
 /** A request queues only behind those of its own lane, so that a flood of reads cannot cost a lease. */
 export type Lane = "calls" | "leases" | "probes";
@@ -33,20 +33,21 @@ const POLL_PAUSE_MS = 250;
 
 /** A semaphore with numbered places. It serves its callers in order, and prefers the places with low numbers. */
 export class Places {
+  /** The lowest number comes last. */
   private free: number[];
   private waiting = new Set<(place: number) => void>();
 
   constructor(readonly count: number) {
-    this.free = [...Array(count).keys()];
+    this.free = [...Array(count).keys()].reverse();
   }
 
   /** Returns a place only if one is free now. */
   tryTake(): number | undefined {
-    return this.free.shift();
+    return this.free.pop();
   }
 
   /** Returns undefined if `signal` aborts first. */
-  async take(signal: AbortSignal): Promise<number | undefined> {
+  async take(signal: Signal): Promise<number | undefined> {
     if (signal.aborted) return undefined;
     if (this.free.length) return this.tryTake();
     return new Promise((resolve) => {
@@ -63,8 +64,9 @@ export class Places {
   give(place: number): void {
     const [next] = this.waiting;
     if (next) return next(place);
-    this.free.push(place);
-    this.free.sort((a, b) => a - b);
+    let at = this.free.length;
+    while (at > 0 && this.free[at - 1]! < place) at--;
+    this.free.splice(at, 0, place);
   }
 }
 
@@ -90,7 +92,7 @@ export class Waits {
    */
   async turn<T>(
     waitMs: number,
-    signal: AbortSignal,
+    signal: Signal,
     ask: (waitMs: number) => Promise<T>,
     isSuccess: (answer: T) => boolean = () => true,
   ): Promise<T> {
@@ -99,7 +101,7 @@ export class Waits {
     if (place === undefined) {
       const started = performance.now();
       const timer = scope([signal], waitMs);
-      place = await this.places.take(timer.signal);
+      place = await this.places.take(timer);
       timer.abort();
       leftMs = Math.max(Math.round(waitMs - (performance.now() - started)), 0);
     }

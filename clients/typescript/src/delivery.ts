@@ -3,7 +3,8 @@
 import { OutcomeUnknown, Unavailable, temporary } from "./errors.js";
 import { endsWithin } from "./holders.js";
 import { DECISION_MS, type Nodes, request } from "./nodes.js";
-import { type Session, sleep } from "./retry.js";
+import type { Session } from "./retry.js";
+import { sleep } from "./scopes.js";
 import type { Writes } from "./writes.js";
 
 /** A node lets one request wait for at most this long. */
@@ -67,7 +68,7 @@ export async function waitForDelivery(
     }
     if (delivery) return delivery;
     if (hasEnded(question)) throw silence instanceof Unavailable ? silence : new Unavailable(silence?.message);
-    await sleep(PAUSE_MS, nodes.closing.signal);
+    await sleep(PAUSE_MS, nodes.closing);
   }
 }
 
@@ -75,7 +76,7 @@ export async function waitForDelivery(
 async function waitAt(node: number, question: Question): Promise<Delivery> {
   let { rest, ...delivery } = await ask(node, question, 0);
   while (!delivery.delivered && delivery.obstacle !== "alone" && !hasEnded(question)) {
-    await sleep(PAUSE_MS, question.nodes.closing.signal);
+    await sleep(PAUSE_MS, question.nodes.closing);
     const waitMs = Math.min(Math.max(question.deadlineMs - performance.now(), 0), WAIT_MS_MAX);
     try {
       ({ rest, ...delivery } = await ask(node, question, waitMs, rest ?? undefined));

@@ -1,3 +1,5 @@
+import type { Signal } from "./scopes.js";
+
 /** The base of all errors of the client. Each error says whether anything was changed. */
 export class FolkmootError extends Error {
   override name = this.constructor.name;
@@ -51,7 +53,7 @@ export class TaskFailed extends FolkmootError {
 export class QueueFull extends FolkmootError {}
 
 /** The error of a write whose caller has stopped waiting, although a node may have it. */
-export function abortedTooLate(signal: AbortSignal, failure?: Error): OutcomeUnknown {
+export function abortedTooLate(signal: Signal, failure?: Error): OutcomeUnknown {
   const what = failure?.message ?? "the call was aborted after its request was sent";
   const message = `${what}. Read the state before you repeat the call`;
   return new OutcomeUnknown(message, { cause: signal.reason });

@@ -12,6 +12,7 @@ import { checkNoMore, checkOptions, signalOf, splitSignal } from "./options.js";
 import { type ApiObject, pages } from "./resources.js";
 import { Results } from "./results.js";
 import { type Session, WARNING_INTERVAL_MS } from "./retry.js";
+import type { Signal } from "./scopes.js";
 import type { Task } from "./tasks.js";
 import type { Writes } from "./writes.js";
 
@@ -252,7 +253,7 @@ export class Vms extends Resource {
 }
 
 class VmLease extends Lease {
-  override async renew(signal?: AbortSignal): Promise<boolean> {
+  override async renew(signal?: Signal): Promise<boolean> {
     await super.renew(signal);
     const body = { worker: this.members.worker, host: HOST ?? WORKER_DEFAULT };
     const [beat, limitMs] = [request("POST", this.path.replace(/run$/, "heartbeat"), { body }), this.lengthMs / 10];
@@ -264,7 +265,7 @@ class VmLease extends Lease {
 }
 
 /** The name of the client's node, if that is on this host. */
-async function nodeName(nodes: Nodes, stop: AbortSignal): Promise<string | null> {
+async function nodeName(nodes: Nodes, stop: Signal): Promise<string | null> {
   // The answer would depend on which of the nodes gives it.
   if (nodes.urls.length > 1) return null;
   const call = request("GET", "/v1/own-worker");

@@ -3,6 +3,7 @@
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { CLOCK } from "./nodes.js";
 import { nextNumber } from "./ordering.js";
+import type { Signal } from "./scopes.js";
 import { EMPTY, INCOMPLETE, merge } from "./token.js";
 import type { Writes } from "./writes.js";
 
@@ -39,7 +40,7 @@ export class Handover {
   }
 
   /** Waits a limited time for the queued writes. */
-  async flush(ms = RELEASE_MS_MAX, signal?: AbortSignal): Promise<void> {
+  async flush(ms = RELEASE_MS_MAX, signal?: Signal): Promise<void> {
     if (this.writes.length && !(await endsWithin(this.writes.flush(this.granted), ms, signal))) this.warns = true;
   }
 }

@@ -1,6 +1,6 @@
 // Keeps a client open until its leases are released.
 
-import { scope } from "./retry.js";
+import { Scope, type Signal, scope } from "./scopes.js";
 
 /** The longest time that the client tries to release a lease. If the release fails, the lease expires by itself. */
 export const RELEASE_MS_MAX = 5_000;
@@ -8,7 +8,7 @@ export const RELEASE_MS_MAX = 5_000;
 /** The running calls that hold a lease, or may get one. */
 export class Holders {
   /** Aborts when the holders must stop. */
-  readonly stopping = new AbortController();
+  readonly stopping = new Scope();
   private running = new Set<Promise<unknown>>();
 
   get isEmpty(): boolean {
@@ -30,15 +30,21 @@ export class Holders {
 }
 
 /** Returns the result of `work`, or throws the reason of `signal` if that aborts first. The work goes on. */
-export async function unlessAborted<T>(work: Promise<T>, signal?: AbortSignal): Promise<T> {
+export async function unlessAborted<T>(work: Promise<T>, signal?: Signal): Promise<T> {
   if (signal && !(await endsWithin(work, undefined, signal))) throw signal.reason;
   return work;
 }
 
 /** Waits for `work`, but for at most `ms`, and only until `signal` aborts. Returns true if `work` has ended. */
-export async function endsWithin(work: Promise<unknown>, ms?: number, signal?: AbortSignal): Promise<boolean> {
+export function endsWithin(work: Promise<unknown>, ms?: number, signal?: Signal): Promise<boolean> {
   const timer = scope([signal], ms);
-  const late = new Promise<boolean>((resolve) => timer.signal.addEventListener("abort", () => resolve(false)));
-  const ended = work.then(() => true, () => true);
-  return !timer.signal.aborted && Promise.race([ended, late]).finally(() => timer.abort());
+  return new Promise((resolve) => {
+    const onEnd = () => {
+      resolve(true);
+      timer.abort();
+    };
+    work.then(onEnd, onEnd);
+    if (timer.aborted) resolve(false);
+    else timer.listen(() => resolve(false));
+  });
 }

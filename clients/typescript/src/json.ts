@@ -23,6 +23,8 @@ export function parse(text: string): any {
 
 /** Writes a bigint as an integer. Throws for a value that would become null or {}: in a patch, null deletes a field. */
 export function stringify(body: unknown): string {
+  // A replacer makes `JSON.stringify` several times slower.
+  if (isOrdinary(body)) return JSON.stringify(body);
   function replace(this: any, key: string, value: unknown): unknown {
     // `value` is already the result of `toJSON`.
     const given = this[key];
@@ -39,8 +41,27 @@ export function stringify(body: unknown): string {
   return JSON.stringify(body, replace)?.replace(MARKED, "$1");
 }
 
+const encoder = new TextEncoder();
+
+/** Returns the UTF-8 of a text. A `Buffer` comes from a pool, which makes it far cheaper. */
+export function encode(text = ""): Uint8Array<ArrayBuffer> {
+  return globalThis.Buffer ? Buffer.from(text) : encoder.encode(text);
+}
+
 export function isPromise(value: any): boolean {
   return typeof value?.then === "function";
+}
+
+/** True if `JSON.stringify` writes the value correctly by itself. The limit on the depth ends a cycle. */
+function isOrdinary(value: any, depth = 0): boolean {
+  if (typeof value === "number") return Math.abs(value) <= Number.MAX_SAFE_INTEGER;
+  if (typeof value !== "object") return typeof value !== "bigint" && typeof value !== "function";
+  if (value === null) return true;
+  if (depth > 64 || value.toJSON) return false;
+  if (Array.isArray(value)) return value.every((item) => isOrdinary(item, depth + 1));
+  if (Object.getPrototypeOf(value) !== Object.prototype) return false;
+  for (const key in value) if (!isOrdinary(value[key], depth + 1)) return false;
+  return true;
 }
 
 /** True if JSON would lose the content, as of a `Map`. Under Jest, `instanceof` misses the objects of Node. */

@@ -5,7 +5,7 @@ import { FolkmootError, Unavailable } from "./errors.js";
 import type { Handover } from "./handover.js";
 import { RELEASE_MS_MAX } from "./holders.js";
 import { DECISION_MS, type Nodes, request } from "./nodes.js";
-import { scope, sleep } from "./retry.js";
+import { Scope, type Signal, scope, sleep } from "./scopes.js";
 
 /** The client renews the lease when this share of it has passed. */
 const RENEW = 1 / 3;
@@ -43,19 +43,19 @@ export class Lease {
    * Runs `handler`, and renews the lease until the handler has ended, also during its cleanup.
    * It does not start the handler if somebody has cancelled the task. Throws if the lease is lost.
    */
-  async guard(handler: (signal: AbortSignal) => unknown, signal: AbortSignal): Promise<void> {
+  async guard(handler: (work: Scope) => unknown, signal: Signal): Promise<void> {
     await this.begin(signal).finally(() => signal.throwIfAborted());
     if (this.isCancelled) return;
     // `work` tells the handler to stop. Only the end of the handler aborts `renewals`.
-    const [work, renewals] = [scope([signal]), new AbortController()];
+    const [work, renewals] = [scope([signal]), new Scope()];
     let lost: unknown;
     const onCancel = () => work.abort();
     const onLoss = (error: unknown) => {
-      if (!renewals.signal.aborted) work.abort((lost ??= error));
+      if (!renewals.aborted) work.abort((lost ??= error));
     };
-    const watchers = [this.keep(renewals.signal, onCancel).catch(onLoss), this.watch(renewals.signal).catch(onLoss)];
-    [this.outcome] = await Promise.allSettled([(async () => handler(work.signal))()]);
-    this.hasInterrupted = work.signal.aborted;
+    const watchers = [this.keep(renewals, onCancel).catch(onLoss), this.watch(renewals).catch(onLoss)];
+    [this.outcome] = await Promise.allSettled([(async () => handler(work))()]);
+    this.hasInterrupted = work.aborted;
     renewals.abort();
     work.abort();
     await Promise.all(watchers);
@@ -63,7 +63,7 @@ export class Lease {
   }
 
   /** Returns true if somebody has cancelled the task. */
-  async renew(signal?: AbortSignal): Promise<boolean> {
+  async renew(signal?: Signal): Promise<boolean> {
     const asked = now();
     const answer = await this.call("PUT", this.untilMs(1), {}, signal);
     this.start = asked;
@@ -72,8 +72,8 @@ export class Lease {
 
   /** Renews the lease until `work` has ended. A loss of the lease does not stop it. */
   async keepDuring<T>(work: Promise<T>): Promise<T> {
-    const renewals = new AbortController();
-    this.keep(renewals.signal, () => {}).catch(() => {});
+    const renewals = new Scope();
+    this.keep(renewals, () => {}).catch(() => {});
     return work.finally(() => renewals.abort());
   }
 
@@ -83,13 +83,13 @@ export class Lease {
   }
 
   /** Sends the token to any node, for at most `totalMs`. */
-  private call(method: string, totalMs: number, members: object, signal?: AbortSignal) {
+  private call(method: string, totalMs: number, members: object, signal?: Signal) {
     // Limit each attempt and each pause, so that there is time for further attempts.
     const timeoutMs = Math.min(this.nodes.timeoutMs, DECISION_MS, Math.max(totalMs / 4, 1_000));
     return this.insist(method, members, timeoutMs, totalMs, signal);
   }
 
-  protected insist(method: string, members: object, timeoutMs: number, totalMs: number, signal?: AbortSignal) {
+  protected insist(method: string, members: object, timeoutMs: number, totalMs: number, signal?: Signal) {
     const headers = this.handover?.headers;
     const call = request(method, this.path, { body: { token: this.token, ...members }, headers });
     return this.nodes.insist(call, timeoutMs, signal, totalMs, this.lengthMs / 10);
@@ -101,14 +101,14 @@ export class Lease {
     return this.isOffline ? Math.max(leftMs, this.lengthMs * (share - RENEW)) : leftMs;
   }
 
-  private async begin(signal: AbortSignal): Promise<void> {
+  private async begin(signal: Signal): Promise<void> {
     // The lease began at some point after `asked`. If that was long ago, a renewal gives it a known start.
     if (this.start - this.asked > this.lengthMs / 10) await this.renewOrLose(signal);
     else this.start = this.asked;
     this.check(STOP);
   }
 
-  private async keep(signal: AbortSignal, onCancel: () => void): Promise<void> {
+  private async keep(signal: Signal, onCancel: () => void): Promise<void> {
     for (;;) {
       await sleepUntil(() => this.untilMs(RENEW), signal);
       if (signal.aborted) return;
@@ -117,14 +117,14 @@ export class Lease {
   }
 
   /** The time limit of a renewal does not count a suspend. So this method watches the clock meanwhile. */
-  protected async watch(signal: AbortSignal): Promise<void> {
+  protected async watch(signal: Signal): Promise<void> {
     while (!signal.aborted) {
       await sleepUntil(() => this.untilMs(STOP), signal);
       this.check(STOP);
     }
   }
 
-  private async renewOrLose(signal: AbortSignal): Promise<boolean> {
+  private async renewOrLose(signal: Signal): Promise<boolean> {
     this.check(1);
     const cancel = await this.renew(signal).catch(async (error) => {
       const goesOn = this.isOffline && error instanceof Unavailable && !this.nodes.isClosed;

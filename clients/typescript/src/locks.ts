@@ -8,7 +8,7 @@ import { Lease } from "./leases.js";
 import { Mark, currentMarks, headerOf, isAboutLock, marksOfGrants } from "./marks.js";
 import { DECISION_MS, type Nodes, WITHDRAWAL_WAIT_MS, randomHex, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
-import { scope } from "./retry.js";
+import { type Signal, scope } from "./scopes.js";
 import type { Writes } from "./writes.js";
 
 /** What differs between a lock and the right to run a VM. */
@@ -19,7 +19,7 @@ export interface Kind {
   turnMsMax: number;
   body(holder?: string): { holder?: string; request?: string; worker?: string };
   /** Makes one attempt to find the worker for a body that names none. */
-  defaultWorker?(nodes: Nodes, stop: AbortSignal): Promise<string>;
+  defaultWorker?(nodes: Nodes, stop: Signal): Promise<string>;
   Lease: typeof Lease;
 }
 
@@ -100,18 +100,18 @@ export class Lock {
       throw new Refused(423, { type: "urn:folkmoot:problem:held", detail });
     }
     const { holders } = this.#nodes;
-    const [stop, body] = [scope([holders.stopping.signal, signal]), { ...this.#kind.body(holder), lease_ms: leaseMs }];
+    const [stop, body] = [scope([holders.stopping, signal]), { ...this.#kind.body(holder), lease_ms: leaseMs }];
     try {
-      return await holders.hold(this.#run(handler, body, waitMs, protectWrites, stop.signal));
+      return await holders.hold(this.#run(handler, body, waitMs, protectWrites, stop));
     } catch (error) {
-      if (!stop.signal.aborted || error !== stop.signal.reason) throw error;
+      if (!stop.aborted || error !== stop.reason) throw error;
       throw signal?.aborted ? signal.reason : new Unavailable("the client is closing");
     } finally {
       stop.abort();
     }
   }
 
-  async #run<T>(handler: LockHandler<T>, body: Body, waitMs: number, protects: boolean, stop: AbortSignal): Promise<T> {
+  async #run<T>(handler: LockHandler<T>, body: Body, waitMs: number, protects: boolean, stop: Signal): Promise<T> {
     // A repeat can get the grant of the first attempt. A VM has no request id, and always starts with a renewal, which
     // also tells whether it must stay stopped.
     const asked = body.request ? now() : undefined;
@@ -154,9 +154,9 @@ export class Lock {
   }
 
   /** Returns the result of the handler, unless the lease was lost. */
-  async #handle<T>(lease: Lease, start: (signal: AbortSignal) => T | Promise<T>, stop: AbortSignal): Promise<T> {
+  async #handle<T>(lease: Lease, start: (signal: AbortSignal) => T | Promise<T>, stop: Signal): Promise<T> {
     const held = [...stillHeld(), { nodes: this.#nodes, path: this.#path, lease }];
-    const guard = () => lease.guard(start, stop);
+    const guard = () => lease.guard((work) => start(work.signal), stop);
     await (outer ? outer.run(held, guard) : guard());
     const { outcome } = lease;
     if (!outcome || (lease.isCancelled && lease.hasInterrupted)) {
@@ -190,7 +190,7 @@ export class Lock {
     return isAboutLock(error) ? this.#lost(`a write was not confirmed: ${error.message}`, error) : error;
   }
 
-  async #acquire(body: Body, waitMs: number, stop: AbortSignal): Promise<Grant> {
+  async #acquire(body: Body, waitMs: number, stop: Signal): Promise<Grant> {
     const [deadline, nodes, { turnMsMax }] = [performance.now() + waitMs, this.#nodes, this.#kind];
     const untilDeadlineMs = () => Math.max(deadline - performance.now(), 0);
     let [node, retry, lateFailures, isUnsure] = [nodes.current, nodes.retry(stop), 0, false];
@@ -228,7 +228,7 @@ export class Lock {
     }
   }
 
-  async #ask(node: number, body: Body, waitMs: number, stop: AbortSignal): Promise<Grant> {
+  async #ask(node: number, body: Body, waitMs: number, stop: Signal): Promise<Grant> {
     // The question for the name is part of the attempt, so it is repeated and limited like the request itself.
     if (this.#kind.defaultWorker) body.worker ??= await this.#kind.defaultWorker(this.#nodes, stop);
     const call = request("POST", this.#path, { body: { ...body, wait_ms: waitMs } });

@@ -8,6 +8,7 @@ import * as undici from "undici";
 
 import * as portable from "./client.js";
 import { CONNECTIONS_MAX } from "./connections.js";
+import { dispatch } from "./dispatch.js";
 import { Unavailable, Untrusted } from "./errors.js";
 import type { Mark } from "./marks.js";
 import { CONNECT_TIMEOUT_MS, type Platform, isLocal, socketUrl } from "./nodes.js";
@@ -38,12 +39,20 @@ export class Client extends portable.Client {
   }
 }
 
+/** The connections of one pool to one node. Behind a proxy, each path has a `prefix`. */
+interface Route {
+  agent: undici.Agent;
+  origin: string;
+  prefix: string;
+  encoding: string;
+}
+
 function platform(caFile: string | undefined, caHash: Buffer | undefined, isDefault: boolean): Platform {
   // With a client string, `distrust` checks each connection. A resumed session would show it no certificates.
   const trust = caHash ? { rejectUnauthorized: false, maxCachedSessions: 0 } : caFile && { ca: readFileSync(caFile) };
   // Only the errors of the connector prove that a request was not sent.
   const unconnected = new WeakSet<Error>();
-  const agents = new Map<string, undici.Agent>();
+  const routes = new Map<string, Route>();
   // An agent forgets a WebSocket. If its node is frozen, it would never close, and keep the program running.
   const sockets = new Set<Socket>();
   const secretOf = secretHeaders();
@@ -69,23 +78,28 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined, isDefa
    * Each pool has its own limit. A limit on requests is not enough: undici frees a connection only a moment after its
    * answer, and would open another one for the next request.
    */
-  function route(url: string, pool: string, connections?: number) {
-    const socketPath = /^unix:(.+)/s.exec(url)?.[1];
+  function route(url: string, pool: string, connections?: number): Route {
     const key = `${pool} ${url}`;
-    if (!agents.has(key)) agents.set(key, newAgent(socketPath, connections));
-    return { base: socketPath ? "http://localhost" : url, dispatcher: agents.get(key)! };
+    if (!routes.has(key)) {
+      const socketPath = /^unix:(.+)/s.exec(url)?.[1];
+      const base = socketPath ? "http://localhost" : url;
+      const { origin } = new URL(base);
+      // On this host, compression would only cost time.
+      const encoding = isLocal(base) ? "identity" : "gzip";
+      const agent = newAgent(socketPath, connections);
+      routes.set(key, { agent, origin, prefix: base.slice(origin.length), encoding });
+    }
+    return routes.get(key)!;
   }
 
   return {
     fetch(url, init, node, lane) {
-      const { base, dispatcher } = route(node, lane, CONNECTIONS_MAX[lane]);
-      // On this host, compression would only cost time.
-      const encoding = isLocal(base) ? "identity" : "gzip";
-      const headers = { "accept-encoding": encoding, ...secretOf(node), ...(init.headers as object) };
-      return undici.fetch(base + url.slice(node.length), { ...(init as object), headers, dispatcher }) as Promise<any>;
+      const { agent, origin, prefix, encoding } = route(node, lane, CONNECTIONS_MAX[lane]);
+      const headers = Object.assign({ "accept-encoding": encoding }, secretOf(node), init.headers);
+      return dispatch(agent, origin, prefix + url.slice(node.length), init, headers);
     },
     unsent(url, failure) {
-      const cause = (failure as Error).cause as NodeJS.ErrnoException;
+      const cause = failure as NodeJS.ErrnoException;
       if (!unconnected.has(cause)) return undefined;
       if (cause instanceof ForeignOwner) return new Untrusted(`cannot trust ${url}: ${cause.message}`, { cause });
       if (!/CERT|UNABLE_TO_VERIFY/.test(cause.code ?? "")) {
@@ -95,8 +109,9 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined, isDefa
       return new Untrusted(`cannot trust ${url}: ${cause.message}. ${advice}`, { cause });
     },
     socket(url, headers) {
-      const { base, dispatcher } = route(url, "subscriptions");
-      return new undici.WebSocket(socketUrl(base), { headers: { ...secretOf(url), ...headers }, dispatcher }) as any;
+      const { agent, origin, prefix } = route(url, "subscriptions");
+      const options = { headers: { ...secretOf(url), ...headers }, dispatcher: agent };
+      return new undici.WebSocket(socketUrl(origin + prefix), options) as any;
     },
     warnOfHang(warn) {
       // Jest, Vitest and Sinon all mark their fakes in this way.
@@ -110,7 +125,10 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined, isDefa
     heldLocks: inheritedLocks(),
     delayExit,
     attach(closing) {
-      closing.addEventListener("abort", () => [...agents.values(), ...sockets].forEach((it) => void it.destroy()));
+      closing.listen(() => {
+        for (const { agent } of routes.values()) void agent.destroy();
+        for (const socket of sockets) socket.destroy();
+      });
     },
   };
 }

@@ -4,9 +4,10 @@ import { type Lane, type Limits, Places, limitsOfNode } from "./connections.js";
 import { type FolkmootError, OutcomeUnknown, Refused, Unavailable } from "./errors.js";
 import { abortedTooLate, isCrowded, isLasting, refusal, temporary } from "./errors.js";
 import { Holders, RELEASE_MS_MAX, endsWithin } from "./holders.js";
-import { parse, stringify } from "./json.js";
+import { encode, parse, stringify } from "./json.js";
 import type { MarkContext } from "./marks.js";
-import { type Backoff, Retry, type Session, type Warn, scope, sleep } from "./retry.js";
+import { type Backoff, Retry, type Session, type Warn } from "./retry.js";
+import { Scope, type Signal, scope, sleep } from "./scopes.js";
 
 export const CLOCK = "folkmoot-clock";
 export const CONNECT_TIMEOUT_MS = 3_000;
@@ -25,10 +26,32 @@ export const WITHDRAWAL_WAIT_MS = 200;
 /** A POST to these paths changes nothing. */
 const SEARCHES = /^\/v1\/(nearest\/|knowledge\/similar|assign|results|schemas\/[^/]+\/check)/;
 
+/** The options of `fetch`. Its `signal` is made on demand, so a platform that can listen to `scope` saves that cost. */
+export class HttpRequest {
+  readonly redirect = "manual";
+  readonly cache = "no-store";
+
+  constructor(
+    readonly method: string,
+    readonly headers: Record<string, string>,
+    readonly body: Uint8Array<ArrayBuffer> | undefined,
+    readonly scope: Scope,
+  ) {}
+
+  get signal(): AbortSignal {
+    return this.scope.signal;
+  }
+}
+
+/** The parts of a `Response` that the client uses. */
+export interface HttpResponse extends Pick<Response, "ok" | "status" | "text"> {
+  readonly headers: Pick<Headers, "get">;
+}
+
 /** The parts that differ between a browser and Node. */
 export interface Platform {
   /** `url` starts with `node`, the address of its node. Requests of different lanes should share no connection. */
-  fetch(url: string, init: RequestInit, node: string, lane: Lane | "none"): Promise<Response>;
+  fetch(url: string, init: HttpRequest, node: string, lane: Lane | "none"): Promise<HttpResponse>;
   /** Returns an error if `failure` proves that nothing was sent. */
   unsent(url: string, failure: unknown): Unavailable | undefined;
   socket(url: string, headers: Record<string, string>): WebSocket;
@@ -44,7 +67,7 @@ export interface Platform {
   /** The default suits Node. */
   limits?: Limits;
   /** Gets the signal that aborts when the client is closed. */
-  attach?(closing: AbortSignal): void;
+  attach?(closing: Scope): void;
   /** Calls `listener` if the program is told to end. The program ends after you have called the result. */
   delayExit?(listener: (isUrgent: boolean) => void): () => void;
 }
@@ -73,7 +96,7 @@ export interface Request {
 
 export interface Answer {
   body: any;
-  headers: Headers;
+  headers: HttpResponse["headers"];
 }
 
 /** Encodes the body now, so that each repeat has the same bytes. Leaves out parameters that are undefined. */
@@ -81,17 +104,32 @@ export function request(method: string, path: string, { body, params, headers }:
   if (!path.startsWith("/") || /\/\.\.?(\/|$)/.test(path)) {
     throw new TypeError(`a path must start with a slash, and cannot have \`.\` or \`..\` between slashes: ${path}`);
   }
-  const given = (all = {}) => Object.entries(all).filter(([, value]) => value !== undefined) as [string, string][];
-  const query = given(params).map(([name, value]) => `${name}=${encodeURIComponent(value)}`);
-  const named: Record<string, string> = body === undefined ? {} : { "content-type": "application/json" };
-  new Headers(given(headers)).forEach((value, name) => (named[name] = value));
   if (body !== undefined && /^(GET|HEAD)$/i.test(method)) throw new TypeError("a GET cannot have a body: use `params`");
+  const named: Record<string, string> = body === undefined ? {} : { "content-type": "application/json" };
+  for (const name of Object.keys(headers ?? {})) {
+    if (headers![name] !== undefined) named[name.toLowerCase()] = headerValue(name, headers![name]);
+  }
   return {
     method: method.toUpperCase(),
-    path: query.length ? `${path}?${query.join("&")}` : path,
-    body: body === undefined ? undefined : new TextEncoder().encode(stringify(body)),
+    path: params ? path + queryOf(params) : path,
+    body: body === undefined ? undefined : encode(stringify(body)),
     headers: named,
   };
+}
+
+function queryOf(params: NonNullable<RequestOptions["params"]>): string {
+  let query = "";
+  for (const name of Object.keys(params)) {
+    if (params[name] !== undefined) query += `${query ? "&" : "?"}${name}=${encodeURIComponent(params[name])}`;
+  }
+  return query;
+}
+
+/** An error of the HTTP library would come too late: it looks like a lost answer, so a write would be repeated. */
+function headerValue(name: string, value: string): string {
+  const text = String(value).trim();
+  if (/^[\w!#$%&'*+.^`|~-]+$/.test(name) && /^[\t -~\x80-\xff]*$/.test(text)) return text;
+  throw new TypeError(`the header \`${name}\` has a character that HTTP does not allow`);
 }
 
 /** True if the request changes nothing. */
@@ -122,7 +160,7 @@ export function isLocal(url: string): boolean {
 export class Nodes {
   readonly urls: string[];
   readonly headers: Record<string, string>;
-  readonly closing = new AbortController();
+  readonly closing = new Scope();
   readonly holders = new Holders();
   readonly limits: Limits;
   current = 0;
@@ -131,7 +169,7 @@ export class Nodes {
   /** The last check of each node. All waiting requests share it. */
   private checks = new Map<number, { hangs: Promise<boolean>; endedMs: number }>();
   /** The attempts that end if their node hangs. */
-  private watched = new Map<AbortController, number>();
+  private watched = new Map<Scope, number>();
 
   constructor(
     readonly platform: Platform,
@@ -158,10 +196,10 @@ export class Nodes {
   }
 
   get isClosed(): boolean {
-    return this.closing.signal.aborted;
+    return this.closing.aborted;
   }
 
-  retry(signal = this.closing.signal, session?: Session, isPatient = false): Retry {
+  retry(signal: Signal = this.closing, session?: Session, isPatient = false): Retry {
     return new Retry(this.backoff, this.urls.length, this.warn, signal, session, isPatient);
   }
 
@@ -173,22 +211,22 @@ export class Nodes {
   }
 
   /** One attempt at one node. */
-  async send(node: number, request: Request, clock?: string, timeoutMs = this.timeoutMs, signal?: AbortSignal) {
+  async send(node: number, request: Request, clock?: string, timeoutMs = this.timeoutMs, signal?: Signal) {
     if (this.isClosed) throw new Unavailable("the client is closed");
     this.platform.warnOfHang?.(this.warn);
-    const [url, attempt] = [this.urls[node]!, scope([this.closing.signal, signal], timeoutMs)];
-    const headers = { ...this.headers, ...request.headers, ...(clock === undefined ? {} : { [CLOCK]: clock }) };
-    const init = { method: request.method, body: request.body, headers, signal: attempt.signal };
+    const [url, attempt] = [this.urls[node]!, scope([this.closing, signal], timeoutMs)];
+    const headers = Object.assign({}, this.headers, request.headers);
+    if (clock !== undefined) headers[CLOCK] = clock;
     const { lane = "calls" } = request;
     const places = this.placesOf(node, lane);
-    const place = places && (places.tryTake() ?? (await places.take(attempt.signal)));
+    const place = places && (places.tryTake() ?? (await places.take(attempt)));
     if (places && place === undefined) {
       throw new Unavailable(`all connections to ${url} were busy, so the request was not sent: send fewer at once`);
     }
-    let response: Response, body: any;
+    let response: HttpResponse, body: any;
     try {
-      const uncached: RequestInit = { ...init, redirect: "manual", cache: "no-store" };
-      response = await this.platform.fetch(url + request.path, uncached, url, lane);
+      const init = new HttpRequest(request.method, headers, request.body, attempt);
+      response = await this.platform.fetch(url + request.path, init, url, lane);
       body = await response.text();
       const media = response.ok ? response.headers.get("content-type") : null;
       if (media?.startsWith("application/json")) body = parse(body);
@@ -204,11 +242,11 @@ export class Nodes {
   }
 
   /** Like `send`, but ends early if this node hangs while another node answers. */
-  async sendWatched(node: number, request: Request, clock?: string, timeoutMs?: number, signal?: AbortSignal) {
+  async sendWatched(node: number, request: Request, clock?: string, timeoutMs?: number, signal?: Signal) {
     if (request.undo && signal && !signal.aborted) {
-      const [id, cut] = [randomHex(16), new AbortController()];
+      const [id, cut] = [randomHex(16), new Scope()];
       const named = { ...request, undo: undefined, headers: { ...request.headers, "folkmoot-wait": id } };
-      const asking: Promise<Answer> = this.sendWatched(node, named, clock, timeoutMs, cut.signal);
+      const asking: Promise<Answer> = this.sendWatched(node, named, clock, timeoutMs, cut);
       if (await endsWithin(asking, undefined, signal)) return asking;
       await endsWithin(this.holders.hold(this.revoke(node, id, asking, cut, request.undo)), WITHDRAWAL_WAIT_MS);
       throw new Unavailable("the request was withdrawn");
@@ -217,9 +255,9 @@ export class Nodes {
     const attempt = scope([signal]);
     void this.abortIfHung(node, attempt);
     try {
-      return await this.send(node, request, clock, timeoutMs, attempt.signal);
+      return await this.send(node, request, clock, timeoutMs, attempt);
     } catch (error) {
-      const hangs = attempt.signal.aborted && !signal?.aborted;
+      const hangs = attempt.aborted && !signal?.aborted;
       throw hangs ? new OutcomeUnknown(`${this.urls[node]} has stopped answering`) : error;
     } finally {
       attempt.abort();
@@ -227,7 +265,7 @@ export class Nodes {
   }
 
   /** Like `sendWatched`, and keeps the clock of the answer. It sends `blank` if the session has no clock yet. */
-  async sendInSession(node: number, request: Request, session: Session, signal?: AbortSignal, blank?: string) {
+  async sendInSession(node: number, request: Request, session: Session, signal?: Signal, blank?: string) {
     const sent = session.clock;
     try {
       const answer: Answer = await this.sendWatched(node, request, sent ?? blank, this.timeoutMs, signal);
@@ -243,7 +281,7 @@ export class Nodes {
    * Tries each node, and goes on only while one is behind the session.
    * Only a read is repeated after a node may have received it.
    */
-  async ask(request: Request, session: Session, staysIfCrowded = false, signal?: AbortSignal): Promise<Answer> {
+  async ask(request: Request, session: Session, staysIfCrowded = false, signal?: Signal): Promise<Answer> {
     const retry = this.retry(signal, session);
     for (;;) {
       signal?.throwIfAborted();
@@ -271,18 +309,18 @@ export class Nodes {
   }
 
   /** Repeats a request at any node until it gets a final answer. A repeat of this request must do no harm. */
-  async insist(request: Request, timeoutMs: number, signal?: AbortSignal, totalMs?: number, pauseMsMax?: number) {
-    const all = scope([this.closing.signal, signal], totalMs);
-    const retry = this.retry(all.signal, undefined, true);
+  async insist(request: Request, timeoutMs: number, signal?: Signal, totalMs?: number, pauseMsMax?: number) {
+    const all = scope([this.closing, signal], totalMs);
+    const retry = this.retry(all, undefined, true);
     const call: Request = { lane: "leases", ...request };
     let cause = "";
     try {
-      for (let node = this.current; !all.signal.aborted; ) {
+      for (let node = this.current; !all.aborted; ) {
         try {
-          return (await this.sendWatched(node, call, undefined, timeoutMs, all.signal)).body;
+          return (await this.sendWatched(node, call, undefined, timeoutMs, all)).body;
         } catch (error) {
           const failure = temporary(error);
-          if (!all.signal.aborted) cause = `: ${failure.message}`;
+          if (!all.aborted) cause = `: ${failure.message}`;
           if (!signal?.aborted) node = this.leave(node);
           await retry.after(failure, pauseMsMax);
         }
@@ -300,26 +338,26 @@ export class Nodes {
    */
   async within<T>(
     waitMs: number,
-    signal: AbortSignal | undefined,
-    wait: (signal: AbortSignal) => Promise<T>,
+    signal: Signal | undefined,
+    wait: (signal: Signal) => Promise<T>,
     lastFailure?: () => FolkmootError | undefined,
   ) {
     const limit = scope([signal], waitMs + DECISION_MS);
-    void sleep(waitMs + OVERDUE_MS, limit.signal).then(async () => {
-      for (let ms = waitMs ? OVERDUE_TIMEOUT_MS : PROBE_TIMEOUT_MS; !limit.signal.aborted; ms = PROBE_TIMEOUT_MS) {
+    void sleep(waitMs + OVERDUE_MS, limit).then(async () => {
+      for (let ms = waitMs ? OVERDUE_TIMEOUT_MS : PROBE_TIMEOUT_MS; !limit.aborted; ms = PROBE_TIMEOUT_MS) {
         const node = this.current;
         if (!(await this.answers(node, ms))) {
           if (!(await this.anyAnswers(node, ms))) return limit.abort();
           for (const [attempt, at] of this.watched) if (at === node) attempt.abort();
         }
-        await sleep(LOOK_MS, limit.signal);
+        await sleep(LOOK_MS, limit);
       }
     });
     try {
-      return await wait(limit.signal);
+      return await wait(limit);
     } catch (error) {
       signal?.throwIfAborted();
-      if (!limit.signal.aborted) throw error;
+      if (!limit.aborted) throw error;
       const cause = lastFailure?.();
       const why = cause?.message ?? `check ${this.urls.join(", ")}`;
       throw new Unavailable(`no node has decided within ${waitMs} ms (\`waitMs\`): ${why}`, { cause });
@@ -336,24 +374,24 @@ export class Nodes {
   }
 
   /** Aborts `attempt` if its node hangs while another node answers. */
-  async abortIfHung(node: number, attempt: AbortController): Promise<void> {
+  async abortIfHung(node: number, attempt: Scope): Promise<void> {
     this.watched.set(attempt, node);
-    while (!attempt.signal.aborted) {
-      await sleep(SILENCE_MS_MAX, attempt.signal);
-      if (!attempt.signal.aborted && (await this.hangs(node))) attempt.abort();
+    while (!attempt.aborted) {
+      await sleep(SILENCE_MS_MAX, attempt);
+      if (!attempt.aborted && (await this.hangs(node))) attempt.abort();
     }
     this.watched.delete(attempt);
   }
 
   /** An abort does not close the connection, because a grant may be on its way, and somebody must release it. */
-  private async revoke(node: number, id: string, asking: Promise<Answer>, cut: AbortController, undo: Request["undo"]) {
+  private async revoke(node: number, id: string, asking: Promise<Answer>, cut: Scope, undo: Request["undo"]) {
     const withdrawal: Request = { ...request("DELETE", `/v1/waits/${id}`), lane: "probes" };
     const limit = scope([], RELEASE_MS_MAX);
     const ended = asking.finally(() => limit.abort()).catch(() => {});
     // The withdrawal asks the node to answer now. It can overtake the request, so it is repeated.
-    for (let pauseMs = 20; !limit.signal.aborted; pauseMs *= 2) {
+    for (let pauseMs = 20; !limit.aborted; pauseMs *= 2) {
       await this.send(node, withdrawal, undefined, RELEASE_MS_MAX).catch(() => {});
-      await sleep(pauseMs, limit.signal);
+      await sleep(pauseMs, limit);
     }
     cut.abort();
     await ended;

@@ -7,7 +7,8 @@ import { type FolkmootError, OutcomeUnknown, Refused, Unavailable, temporary } f
 import { endsWithin } from "./holders.js";
 import { CLOCK, type Nodes, PROBE_TIMEOUT_MS, type Request } from "./nodes.js";
 import type { ApiObject } from "./resources.js";
-import { type Session, scope } from "./retry.js";
+import type { Session } from "./retry.js";
+import { type Signal, scope } from "./scopes.js";
 
 const ALLOW = { "folkmoot-provisional": "allow" };
 /** A worker that is offline looks this often for a node with a quorum. */
@@ -25,7 +26,7 @@ interface Insistence {
   totalMs?: number;
   pauseMsMax?: number;
   isPatient?: boolean;
-  signal?: AbortSignal;
+  signal?: Signal;
   /** Gets each error after which the request is repeated. */
   onFailure?: (error: FolkmootError) => void;
 }
@@ -95,26 +96,26 @@ export class Route {
   async insist(requestOf: (allows: boolean) => Request, options: Insistence): Promise<ApiObject> {
     const { nodes, session } = this.offline;
     const { timeoutMs, totalMs, pauseMsMax, isPatient = true, signal, onFailure } = options;
-    const all = scope([nodes.closing.signal, signal], totalMs);
-    const retry = nodes.retry(all.signal, undefined, isPatient);
-    let search = new Search(this.offline, this.node, timeoutMs, all.signal);
+    const all = scope([nodes.closing, signal], totalMs);
+    const retry = nodes.retry(all, undefined, isPatient);
+    let search = new Search(this.offline, this.node, timeoutMs, all);
     const beganMs = performance.now();
     let [step, cause] = [this.start(nodes.current), ""];
     try {
-      while (!all.signal.aborted) {
+      while (!all.aborted) {
         const call: Request = { lane: "leases", ...requestOf(step.allows) };
         if (step.allows) call.headers = { ...call.headers, ...ALLOW };
         const askedMs = performance.now();
         let failure: FolkmootError;
         try {
-          const { body, headers } = await nodes.sendWatched(step.node, call, undefined, timeoutMs, all.signal);
+          const { body, headers } = await nodes.sendWatched(step.node, call, undefined, timeoutMs, all);
           if (step.allows) session.remember(headers.get(CLOCK));
           this.onAnswer(body, step, askedMs, search.failures.size > 0);
           return body;
         } catch (error) {
           failure = this.mayBeIgnorant(step.node, error, beganMs) ? error : temporary(error);
         }
-        if (all.signal.aborted) {
+        if (all.aborted) {
           if (!signal?.aborted) nodes.leave(step.node);
           break;
         }
@@ -124,7 +125,7 @@ export class Route {
         if (!following) {
           await retry.afterRound([...search.failures.values()], pauseMsMax);
           following = this.start(search.bestNode());
-          search = new Search(this.offline, this.node, timeoutMs, all.signal);
+          search = new Search(this.offline, this.node, timeoutMs, all);
         }
         // The other calls of the client follow, so that a handler writes at the node that gave it its task.
         if (nodes.current === step.node) nodes.current = following.node;
@@ -135,6 +136,11 @@ export class Route {
     }
     const { method, path } = requestOf(false);
     throw new Unavailable(`no node confirmed ${method} ${path} in time${cause}`);
+  }
+
+  /** The route of a claim that came with the last answer. */
+  branch(): Route {
+    return new Route(this.offline, this.node, this.isProvisional);
   }
 
   private start(usual: number): Step {
@@ -169,7 +175,7 @@ class Search {
     private offline: Offline,
     private preferred: number | undefined,
     private timeoutMs: number,
-    private signal: AbortSignal,
+    private signal: Signal,
   ) {}
 
   /** Returns the next step, or nothing at the end of the round. */

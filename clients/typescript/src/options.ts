@@ -19,19 +19,22 @@ const TYPES: [RegExp, string, (value: any) => boolean][] = [
  * Leave out `names` if the node checks them.
  */
 export function checkOptions(method: string, options: object, names?: string[]): void {
-  // The message quotes no value, because it may be a secret.
-  const keys = names ? ` with these keys: ${names.join(", ")}` : ", such as { signal }";
-  const advice = `\`${method}\` takes its options as an object${keys}`;
   const isObject = typeof options === "object" && options !== null && !Array.isArray(options);
-  if (!isObject || isPromise(options) || "throwIfAborted" in options) throw new TypeError(advice);
+  if (!isObject || isPromise(options) || "throwIfAborted" in options) throw new TypeError(advice(method, names));
   const unknown = names && Object.keys(options).find((name) => !names.includes(name));
-  if (unknown !== undefined) throw new TypeError(`unknown option \`${unknown}\`: ${advice}`);
+  if (unknown !== undefined) throw new TypeError(`unknown option \`${unknown}\`: ${advice(method, names)}`);
   for (const [name, value] of Object.entries(options)) {
-    if (!names && name !== "signal") continue;
-    const wrong = value !== undefined && TYPES.find(([names, , fits]) => names.test(name) && !fits(value));
+    if (value === undefined || (!names && name !== "signal")) continue;
+    const wrong = TYPES.find(([names, , fits]) => names.test(name) && !fits(value));
     if (wrong) throw new TypeError(`\`${name}\` must be ${wrong[1]}`);
     if (name === "ifMatch") checkCondition(name, value);
   }
+}
+
+/** The message quotes no value, because it may be a secret. */
+function advice(method: string, names?: string[]): string {
+  const keys = names ? ` with these keys: ${names.join(", ")}` : ", such as { signal }";
+  return `\`${method}\` takes its options as an object${keys}`;
 }
 
 /** Checks options that can have nothing but a signal, and returns that. */

@@ -11,6 +11,7 @@ import { BYTES_MAX, type Write, documentsOf } from "./backlog.js";
 import { QueueFull, Unavailable } from "./errors.js";
 import { endsWithin } from "./holders.js";
 import type { Request } from "./nodes.js";
+import type { Signal } from "./scopes.js";
 
 const hooks = globalThis.process?.getBuiltinModule?.("node:async_hooks");
 const current = hooks && new hooks.AsyncLocalStorage<QueuedCall>();
@@ -57,7 +58,7 @@ export class DocumentQueues {
 
   constructor(
     private callsMax: number,
-    private closing: AbortSignal,
+    private closing: Signal,
   ) {}
 
   /** Returns a new call if this write must wait behind an update. */
@@ -71,7 +72,7 @@ export class DocumentQueues {
    * Queues the call at once, and runs `work` when the earlier calls of its documents have ended. After an abort, the
    * call keeps its place, because the next one waits only for it. `work` must then write nothing.
    */
-  async run<T>(call: QueuedCall, work: () => T | Promise<T>, signal?: AbortSignal): Promise<T> {
+  async run<T>(call: QueuedCall, work: () => T | Promise<T>, signal?: Signal): Promise<T> {
     const running = this.runInTurn(call, work);
     // Only the write itself knows whether it was sent.
     if (signal && !(await endsWithin(running, undefined, signal)) && !call.write) throw signal.reason;

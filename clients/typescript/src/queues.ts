@@ -6,11 +6,13 @@ import { type CallOptions, request, segment } from "./nodes.js";
 import type { Offline } from "./offline.js";
 import { checkOptions, signalOf } from "./options.js";
 import type { ApiObject } from "./resources.js";
+import type { Signal } from "./scopes.js";
 import type { Requirements, Task } from "./tasks.js";
 import { type Handler, Worker } from "./worker.js";
 import type { Writes } from "./writes.js";
 
-const PUSH_OPTIONS = "id priority maxAttempts backoffMs delayMs after offline needs labels worker timeoutMs signal";
+const PUSH_OPTIONS =
+  "id priority maxAttempts backoffMs delayMs after offline needs labels worker timeoutMs signal".split(" ");
 const CLAIM_OPTIONS = ["worker", "leaseMs", "otherQueues", "signal"];
 
 export interface PushOptions extends CallOptions, Requirements {
@@ -64,12 +66,19 @@ export class Queue<P = unknown> {
 
   /** Adds a task, and returns its id. The write is queued like any other. */
   async push(payload: P, options: PushOptions = {}): Promise<string> {
-    checkOptions("push", options, PUSH_OPTIONS.split(" "));
+    checkOptions("push", options, PUSH_OPTIONS);
     const { id, maxAttempts, backoffMs, delayMs, timeoutMs, signal, ...rest } = options;
-    const renamed = { max_attempts: maxAttempts, backoff_ms: backoffMs, delay_ms: delayMs, timeout_ms: timeoutMs };
+    const body = {
+      queue: this.#name,
+      payload,
+      max_attempts: maxAttempts,
+      backoff_ms: backoffMs,
+      delay_ms: delayMs,
+      timeout_ms: timeoutMs,
+      ...rest,
+    };
     const path = id === undefined ? this.#path : `/v1/tasks/${segment(id)}`;
-    const call = request("POST", path, { body: { payload, ...rest, ...renamed, queue: this.#name } });
-    const answer = await this.#writes.add(call, "normal", signal);
+    const answer = await this.#writes.add(request("POST", path, { body }), "normal", signal);
     return id ?? answer.id;
   }
 
@@ -110,7 +119,7 @@ export class Queue<P = unknown> {
   /** Waits up to `waitMs` for a task: by default, 30 s once a node can hand one out. You must renew its lease. */
   async claim(options: QueueClaimOptions & { waitMs?: number } = {}): Promise<Task<P> | undefined> {
     checkOptions("claim", options, [...CLAIM_OPTIONS, "waitMs"]);
-    return this.#claim(new Claimant(this.#writes, this.#offline, options), options);
+    return this.#claim(new Claimant(this.#writes, this.#offline, options), options, options.signal);
   }
 
   /**
@@ -130,16 +139,17 @@ export class Queue<P = unknown> {
     // Such a mistake would otherwise fail each task of the queue.
     if (typeof handler !== "function") throw new TypeError("the handler must be a function that takes the task");
     const claimant = new Claimant<P>(this.#writes, this.#offline, options);
-    const claim = (signal: AbortSignal) => this.#claim(claimant, { ...options, signal });
-    await new Worker(this.#offline.nodes, this.#writes, claim, handler, options).run();
+    const claim = (signal: Signal) => this.#claim(claimant, options, signal);
+    const source = { claim, next: claimant.inReport(this.#name, options.otherQueues) };
+    await new Worker(this.#offline.nodes, this.#writes, source, handler, options).run();
   }
 
-  #set(settings: object, signal?: AbortSignal) {
+  #set(settings: object, signal?: Signal) {
     return this.#writes.add(request("PATCH", this.#path, { body: settings }), "normal", signal);
   }
 
-  async #claim(claimant: Claimant<P>, options: QueueClaimOptions & { waitMs?: number }) {
-    const task = await claimant.fromQueues(this.#name, options.otherQueues, options.signal, options.waitMs);
+  async #claim(claimant: Claimant<P>, options: QueueClaimOptions & { waitMs?: number }, signal?: Signal) {
+    const task = await claimant.fromQueues(this.#name, options.otherQueues, signal, options.waitMs);
     const { worker, drained } = claimant;
     if (!drained) {
       this.#drained.delete(worker);

@@ -6,7 +6,8 @@
 import { Refused, Unavailable, temporary } from "./errors.js";
 import { type Nodes, type Request, request } from "./nodes.js";
 import type { ApiObject } from "./resources.js";
-import { type Session, onAbort, scope } from "./retry.js";
+import type { Session } from "./retry.js";
+import { type Scope, type Signal, onAbort, scope } from "./scopes.js";
 
 /** One request can wait for this many tasks. */
 const IDS_MAX = 1_000;
@@ -29,7 +30,7 @@ interface Waiter {
 
 export class Results {
   private waiters = new Set<Waiter>();
-  private round?: { end: AbortController; isLong: boolean };
+  private round?: { end: Scope; isLong: boolean };
   private hasChanged = false;
 
   constructor(
@@ -38,7 +39,7 @@ export class Results {
   ) {}
 
   /** Returns the task when it is done, has failed for good, or is cancelled. */
-  waitFor(id: string, signal?: AbortSignal): Promise<ApiObject> {
+  waitFor(id: string, signal?: Signal): Promise<ApiObject> {
     return new Promise((resolve, reject) => {
       signal?.throwIfAborted();
       const stopListening = onAbort(signal, () => waiter.reject(signal?.reason));
@@ -62,18 +63,18 @@ export class Results {
 
   private async serve(): Promise<void> {
     while (this.waiters.size) {
-      const { end, isLong } = (this.round = { end: scope([this.nodes.closing.signal]), isLong: !this.hasChanged });
+      const { end, isLong } = (this.round = { end: scope([this.nodes.closing]), isLong: !this.hasChanged });
       this.hasChanged = false;
       const waitMs = Math.floor(Math.min(isLong ? LONG_ROUND_MS : SHORT_ROUND_MS, this.nodes.timeoutMs / 2));
       const [rest, requests] = [[...this.waiters], [] as Promise<void>[]];
-      while (rest.length) requests.push(this.settle(rest.splice(0, IDS_MAX), waitMs, end.signal));
+      while (rest.length) requests.push(this.settle(rest.splice(0, IDS_MAX), waitMs, end));
       await (isLong ? Promise.race(requests) : Promise.all(requests));
       end.abort();
     }
     this.round = undefined;
   }
 
-  private async settle(waiters: Waiter[], waitMs: number, signal: AbortSignal): Promise<void> {
+  private async settle(waiters: Waiter[], waitMs: number, signal: Signal): Promise<void> {
     try {
       const ids = waiters.map(({ id }) => id);
       const ask = (wait_ms: number) => this.ask({ ids, wait_ms }, signal);
@@ -109,7 +110,7 @@ export class Results {
     }
   }
 
-  private async ask(body: object, signal: AbortSignal): Promise<any> {
+  private async ask(body: object, signal: Signal): Promise<any> {
     const call: Request = { ...request("POST", "/v1/results", { body }), lane: "none" };
     const retry = this.nodes.retry(signal);
     for (;;) {

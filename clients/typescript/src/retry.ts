@@ -1,6 +1,7 @@
 // Decides when and where to try again.
 
 import { Behind, type FolkmootError, Refused, Untrusted, isFull, isLasting } from "./errors.js";
+import { type Signal, sleep } from "./scopes.js";
 import { EMPTY, merge } from "./token.js";
 
 /** One operation warns at most this often. */
@@ -32,7 +33,7 @@ export class Retry {
     private backoff: Backoff,
     private nodes: number,
     private warn: Warn,
-    private signal: AbortSignal,
+    private signal: Signal,
     private session?: Session,
     private isPatient = false,
   ) {
@@ -153,50 +154,4 @@ export class Session {
     this.clock = undefined;
     this.gaps++;
   }
-}
-
-/** Ends early, without an error, if `signal` aborts. */
-export async function sleep(ms: number, signal: AbortSignal): Promise<void> {
-  const timer = scope([signal], ms);
-  if (!timer.signal.aborted) await new Promise((resolve) => timer.signal.addEventListener("abort", resolve));
-}
-
-/**
- * A controller that also aborts with any of `parents`, or after `ms`. Abort it when you are done.
- * `AbortSignal.any` would do the same, but it leaks memory in Node 20.
- */
-export function scope(parents: (AbortSignal | undefined)[], ms?: number): AbortController {
-  const controller = new AbortController();
-  const abort = () => controller.abort();
-  // A timer fires at once if its time is too long.
-  const timer = ms === undefined || ms >= 2 ** 31 ? undefined : setTimeout(abort, Math.max(ms, 0));
-  const links = parents.map((parent) => onAbort(parent, abort));
-  controller.signal.addEventListener("abort", () => {
-    clearTimeout(timer);
-    for (const stopListening of links) stopListening();
-  });
-  if (parents.some((parent) => parent?.aborted)) abort();
-  return controller;
-}
-
-/** What `onAbort` calls for each signal. */
-const listenersOf = new WeakMap<AbortSignal, { listeners: Set<() => void>; callAll: () => void }>();
-
-/**
- * Calls `listener` when `signal` aborts, unless you have called the result. Many calls can share one signal, and Node
- * warns of a leak if it has more than ten listeners. So the signal itself gets only one.
- */
-export function onAbort(signal: AbortSignal | undefined, listener: () => void): () => void {
-  if (!signal) return () => {};
-  if (!listenersOf.has(signal)) {
-    const listeners = new Set<() => void>();
-    listenersOf.set(signal, { listeners, callAll: () => listeners.forEach((call) => call()) });
-  }
-  const { listeners, callAll } = listenersOf.get(signal)!;
-  if (!listeners.size) signal.addEventListener("abort", callAll);
-  listeners.add(listener);
-  return () => {
-    listeners.delete(listener);
-    if (!listeners.size) signal.removeEventListener("abort", callAll);
-  };
 }

@@ -2,7 +2,7 @@
 
 import type { Receipt } from "./documents.js";
 import { type FolkmootError, OutcomeUnknown, refusal } from "./errors.js";
-import { stringify } from "./json.js";
+import { encode, stringify } from "./json.js";
 import { LOCK_HEADER } from "./marks.js";
 import type { Request } from "./nodes.js";
 
@@ -13,7 +13,8 @@ const LINE_BREAK = 10;
 
 /** Any other parameter or header may make a write wait for something that the others do not need. */
 const HEADERS = ["content-type", "if-match", "if-none-match", LOCK_HEADER];
-const ROUTE = /^((PUT|PATCH|DELETE) \/v1\/docs\/[\w.~/%!*'()-]+|POST \/v1\/batch)(\?|$)/;
+const ROUTE = /^((PUT|PATCH|DELETE) \/v1\/docs\/[\w.~/%!*'()-]+|POST \/v1\/(batch|messages))(\?|$)/;
+const PUSH = /^POST \/v1\/(queues|tasks)\/[\w.~%!*'()-]+$/;
 const PARAMETER = /^(durability=(memory|local|replicas%3A\d+)|(upsert|diff)=(true|false))$/;
 
 /** Null means that the write was not applied, and needs a request of its own. */
@@ -33,7 +34,7 @@ export class SharedRequest {
     const durability = durabilityOf(write);
     if (!durability || durability !== (this.durability ??= durability)) return false;
     if (locks !== (this.locks ??= locks)) return false;
-    const head = new TextEncoder().encode(JSON.stringify({ method, path, ...headers }));
+    const head = encode(JSON.stringify({ method, path, ...headers }));
     const bytes = this.bytes + head.length + body.length + 2;
     if (this.lines.length === 2 * WRITES_MAX || bytes > BYTES_MAX) return false;
     this.lines.push(head, body);
@@ -58,9 +59,10 @@ export function resultsOf(body: any): Result[] {
   if (!Array.isArray(body?.results)) {
     throw new OutcomeUnknown("the answer has no `results`: check that each URL leads to a Folkmoot node");
   }
+  const ofAll = { clock: body.clock, durability: body.durability };
   return body.results.map((result: any): Result => {
     if (result?.problem) return refusal(result.problem.status, stringify(result.problem));
-    return result && { ...result, clock: body.clock, durability: body.durability };
+    return result && Object.assign(result, ofAll);
   });
 }
 
@@ -82,7 +84,8 @@ export class Sharing {
 
 function durabilityOf({ method, path, headers, body }: Request): string | undefined {
   const parameters = path.includes("?") ? path.slice(path.indexOf("?") + 1).split("&") : [];
-  if (!ROUTE.test(`${method} ${path}`) || (body?.length ?? 0) >= WRITE_BYTES_MAX) return undefined;
+  const route = `${method} ${path}`;
+  if (!(ROUTE.test(route) || PUSH.test(route)) || (body?.length ?? 0) >= WRITE_BYTES_MAX) return undefined;
   if (!parameters.every((it) => PARAMETER.test(it))) return undefined;
   if (!Object.keys(headers).every((it) => HEADERS.includes(it))) return undefined;
   return /[?&]durability=([^&]+)/.exec(path)?.[1] ?? "local";

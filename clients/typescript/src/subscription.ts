@@ -6,11 +6,12 @@ import { Refused, Unavailable, Untrusted, refusal, temporary } from "./errors.js
 import { parse, stringify } from "./json.js";
 import { LOCK_HEADER, currentMarks, headerOf } from "./marks.js";
 import { CONNECT_TIMEOUT_MS, type Nodes, request } from "./nodes.js";
-import { type Session, onAbort, scope } from "./retry.js";
+import type { Session } from "./retry.js";
+import { type Scope, type Signal, onAbort, scope } from "./scopes.js";
 
 const FEWER_BYTES = { deltas: true, gzip: true };
 /** A generator that is dropped halfway never runs its `finally`. */
-const dropped = new FinalizationRegistry<AbortController>((life) => life.abort());
+const dropped = new FinalizationRegistry<Scope>((life) => life.abort());
 
 /** `synced` says that you now have all documents. It comes again if a node could not resume the subscription. */
 export type Change<F = Fields> =
@@ -48,24 +49,24 @@ function given(members: Frame): Frame {
   return Object.fromEntries(Object.entries(members).filter(([, value]) => value !== undefined));
 }
 
-export async function* events(nodes: Nodes, session: Session, options: Frame, signal?: AbortSignal) {
-  const life = scope([nodes.closing.signal, signal]);
-  if (life.signal.aborted) return;
+export async function* events(nodes: Nodes, session: Session, options: Frame, signal?: Signal) {
+  const life = scope([nodes.closing, signal]);
+  if (life.aborted) return;
   takePlace(nodes.limits.subscriptions, life);
   const owner = {};
   dropped.register(owner, life, owner);
-  let [node, retry, since] = [nodes.current, nodes.retry(life.signal, session), options.since as string | undefined];
+  let [node, retry, since] = [nodes.current, nodes.retry(life, session), options.since as string | undefined];
   try {
-    while (!life.signal.aborted) {
+    while (!life.aborted) {
       let isSubscribed = false;
       let { clock } = session;
       const subscribe = { ...FEWER_BYTES, ...options, type: "subscribe", sub: "s", since, clock };
-      const attempt = scope([life.signal]);
+      const attempt = scope([life]);
       if (nodes.urls.length > 1) void nodes.abortIfHung(node, attempt);
       try {
-        for await (const frame of frames(nodes, node, subscribe, attempt.signal)) {
+        for await (const frame of frames(nodes, node, subscribe, attempt)) {
           // The socket can still hold frames that arrived before the abort.
-          if (life.signal.aborted) return;
+          if (life.aborted) return;
           if (frame.type !== "subscribed" && frame.type !== "event") continue;
           isSubscribed = true;
           retry.onCaughtUp();
@@ -77,9 +78,9 @@ export async function* events(nodes: Nodes, session: Session, options: Frame, si
         }
       } catch (error) {
         const failure = temporary(error);
-        if (isSubscribed && !(error instanceof Refused) && !attempt.signal.aborted) {
+        if (isSubscribed && !(error instanceof Refused) && !attempt.aborted) {
           // Only the same node can resume without sending all documents again.
-          await (retry = nodes.retry(life.signal, session)).pause(failure);
+          await (retry = nodes.retry(life, session)).pause(failure);
         } else {
           node = (node + 1) % nodes.urls.length;
           await retry.after(failure);
@@ -95,18 +96,18 @@ export async function* events(nodes: Nodes, session: Session, options: Frame, si
 }
 
 /** Keeps a place until `life` aborts. It does not wait for one, because the other subscriptions may never end. */
-function takePlace(places: Places, life: AbortController): void {
+function takePlace(places: Places, life: Scope): void {
   const place = places.tryTake();
   if (place === undefined) {
     life.abort();
     const advice = "end one, or subscribe to a shorter prefix that covers several";
     throw new Unavailable(`${places.count} subscriptions are open, which is the limit: ${advice}`);
   }
-  onAbort(life.signal, () => places.give(place));
+  onAbort(life, () => places.give(place));
 }
 
 /** The frames of one connection. An event is acknowledged when the caller asks for the next frame. */
-async function* frames(nodes: Nodes, node: number, subscribe: object, signal: AbortSignal): AsyncGenerator<Frame> {
+async function* frames(nodes: Nodes, node: number, subscribe: object, signal: Signal): AsyncGenerator<Frame> {
   const ask = (method: string, path: string) => nodes.send(node, request(method, path), "", CONNECT_TIMEOUT_MS, signal);
   if (nodes.platform.needsLogin && nodes.headers.authorization) await ask("POST", "/v1/login");
   const socket = new Socket(nodes, nodes.urls[node]!, signal);
@@ -131,7 +132,7 @@ async function* frames(nodes: Nodes, node: number, subscribe: object, signal: Ab
 }
 
 class Socket {
-  readonly life: AbortController;
+  readonly life: Scope;
   private socket: WebSocket;
   /** The node sends only 64 KiB ahead of the acknowledgements. So this list cannot grow further. */
   private received: (string | ArrayBuffer)[] = [];
@@ -139,7 +140,7 @@ class Socket {
   private texts = new Map<string, Uint8Array>();
   private wake = () => {};
 
-  constructor(nodes: Nodes, url: string, signal: AbortSignal) {
+  constructor(nodes: Nodes, url: string, signal: Signal) {
     const locks = headerOf(currentMarks(nodes.platform.marks), nodes.platform.heldLocks);
     this.socket = nodes.platform.socket(url, { ...nodes.headers, ...(locks && { [LOCK_HEADER]: locks }) });
     this.socket.binaryType = "arraybuffer";
@@ -153,7 +154,7 @@ class Socket {
       this.socket.close();
       this.wake();
     };
-    this.life.signal.aborted ? close() : this.life.signal.addEventListener("abort", close);
+    this.life.aborted ? close() : this.life.listen(close);
   }
 
   send(frame: object): void {
@@ -163,7 +164,7 @@ class Socket {
   /** Returns nothing if the connection has ended, or if the node does not answer a ping. */
   async next(timeoutMs: number): Promise<Frame | undefined> {
     const halfMs = Math.min(timeoutMs / 2, 2 ** 31 - 1);
-    for (let half = 0; half < 2 && !this.received.length && !this.life.signal.aborted; half++) {
+    for (let half = 0; half < 2 && !this.received.length && !this.life.aborted; half++) {
       if (half) this.send({ type: "ping" });
       let timer: ReturnType<typeof setTimeout> | undefined;
       await new Promise<void>((resolve) => (timer = setTimeout((this.wake = resolve), halfMs)));

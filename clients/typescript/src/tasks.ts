@@ -9,6 +9,7 @@ import { type CallOptions, type Nodes, request, segment } from "./nodes.js";
 import type { Route } from "./offline.js";
 import { checkOptions, signalOf } from "./options.js";
 import type { ApiObject } from "./resources.js";
+import type { Signal } from "./scopes.js";
 import type { Writes } from "./writes.js";
 
 /** A worker reports at most this many characters of an error. Each takes up to 4 bytes. */
@@ -26,6 +27,9 @@ export interface Requirements {
   worker?: string;
 }
 
+/** How an attempt has ended. */
+export type End = { result: unknown } | { error: string; retry: boolean };
+
 /** All requests about a claim name its attempt, and take its route. `onAnswer` learns what an answer has changed. */
 class TaskLease extends Lease {
   onAnswer?: (state: { token: number; provisional: boolean }) => void;
@@ -35,7 +39,7 @@ class TaskLease extends Lease {
 
   constructor(
     nodes: Nodes,
-    private route: Route,
+    readonly route: Route,
     path: string,
     claim: ApiObject,
     lengthMs: number,
@@ -55,13 +59,13 @@ class TaskLease extends Lease {
     return new Unavailable(`the attempt has reached its time limit of ${this.timeoutMs} ms`);
   }
 
-  protected override async watch(signal: AbortSignal): Promise<void> {
+  protected override async watch(signal: Signal): Promise<void> {
     if (this.timeoutMs === undefined) return super.watch(signal);
     await Promise.race([super.watch(signal), sleepUntil(() => this.deadlineMs - now(), signal)]);
     if (!signal.aborted) throw this.overrun();
   }
 
-  async send(method: string, path: string, members: object, timeoutMs: number, totalMs?: number, signal?: AbortSignal) {
+  async send(method: string, path: string, members: object, timeoutMs: number, totalMs?: number, signal?: Signal) {
     // A progress report hands nothing over, and is not worth the wait for a repair.
     const isNeeded = !path.endsWith("/progress");
     const body = { token: this.token, attempt_id: this.attemptId, ...members };
@@ -74,7 +78,7 @@ class TaskLease extends Lease {
     return answer;
   }
 
-  protected override insist(method: string, members: object, timeoutMs: number, totalMs: number, signal?: AbortSignal) {
+  protected override insist(method: string, members: object, timeoutMs: number, totalMs: number, signal?: Signal) {
     return this.send(method, this.path, members, timeoutMs, totalMs, signal);
   }
 }
@@ -132,13 +136,20 @@ export class Task<P = unknown> {
   }
 
   /** A report skips the write queue. A task that is done never runs again, so its writes must arrive first. */
-  static async awaitWrites(task: Task, signal?: AbortSignal): Promise<boolean> {
+  static async awaitWrites(task: Task, signal?: Signal): Promise<boolean> {
     if (!task.#writes.length) return true;
     return task.#lease.keepDuring(endsWithin(task.#writes.flush(task.#lease.handover!.granted), undefined, signal));
   }
 
-  static reportDone(task: Task, result: unknown, signal?: AbortSignal): Promise<void> {
-    return task.#report("POST", "complete", { result }, signal);
+  /** Reports the end of an attempt. With a claim in `next`, it returns a further task if one is ready. */
+  static async reportEnd<P>(task: Task<P>, end: End, signal?: Signal, next?: object): Promise<Task<P> | undefined> {
+    const [asked, { route, lengthMs }] = [now(), task.#lease];
+    // A node of version 0.5 gives no `attempt_id`, and would refuse `next`.
+    if (task.attemptId === undefined) next = undefined;
+    const answer = await ("error" in end
+      ? task.#report("POST", "fail", { error: reportable(end.error), retry: end.retry, next }, signal)
+      : task.#report("POST", "complete", { result: end.result, next }, signal));
+    return answer.next && new Task<P>(task.#nodes, task.#writes, route.branch(), answer.next, lengthMs, asked);
   }
 
   /** Reports any JSON value. Drops the report if the task is lost, or if a third of the lease passes first. */
@@ -167,16 +178,14 @@ export class Task<P = unknown> {
   async complete(result?: unknown, options: { signal?: AbortSignal } = {}): Promise<void> {
     checkOptions("complete", options, ["signal"]);
     await Task.awaitWrites(this, options.signal);
-    await Task.reportDone(this, result, options.signal);
+    await Task.reportEnd(this, { result }, options.signal);
   }
 
   /** Ends this attempt. With `retry`, the task returns to its queue if it has attempts left. */
   async fail(error: string, options: { retry?: boolean; signal?: AbortSignal } = {}): Promise<void> {
     checkOptions("fail", options, ["retry", "signal"]);
     const { retry = true, signal } = options;
-    // A node refuses half of a surrogate pair, as `slice` can leave it.
-    error = [...error].slice(0, ERROR_LENGTH_MAX).join("").replace(/\p{Surrogate}/gu, "\uFFFD");
-    await this.#report("POST", "fail", { error, retry }, signal);
+    await Task.reportEnd(this, { error, retry }, signal);
   }
 
   /** Returns the task to its queue, and the attempt does not count. With `cancelled`, the task ends instead. */
@@ -186,18 +195,24 @@ export class Task<P = unknown> {
     await this.#report("DELETE", "claim", { cancelled }, signal);
   }
 
-  async #report(method: string, action: string, body: object, signal?: AbortSignal): Promise<void> {
+  async #report(method: string, action: string, body: object, signal?: Signal): Promise<ApiObject> {
     if (action !== "complete") await this.#lease.keepDuring(this.#lease.handover!.flush(FLUSH_MS, signal));
     signal?.throwIfAborted();
-    await this.#call(method, action, body, signal).catch((error) => {
+    const answer = await this.#call(method, action, body, signal).catch((error) => {
       throw signal?.aborted && error instanceof Unavailable ? abortedTooLate(signal, error) : error;
     });
     this.#isReported = true;
+    return answer;
   }
 
-  #call(method: string, action: string, body: object, signal?: AbortSignal, totalMs?: number) {
+  #call(method: string, action: string, body: object, signal?: Signal, totalMs?: number) {
     // A node that hangs must leave enough of the lease to ask another node.
     const timeoutMs = Math.min(this.#nodes.timeoutMs, Math.max(this.#lease.lengthMs / 4, 1_000));
     return this.#lease.send(method, `${this.#path}/${action}`, body, timeoutMs, totalMs, signal);
   }
+}
+
+/** Shortens an error. A node refuses half of a surrogate pair, as `slice` can leave it. */
+function reportable(error: string): string {
+  return [...error].slice(0, ERROR_LENGTH_MAX).join("").replace(/\p{Surrogate}/gu, "\uFFFD");
 }

@@ -10,7 +10,7 @@ import { parse, stringify } from "./json.js";
 import type { Mark } from "./marks.js";
 import { type Nodes, request } from "./nodes.js";
 import { type QueuedCall, detectsNesting } from "./ordering.js";
-import { sleep } from "./retry.js";
+import { sleep } from "./scopes.js";
 import type { Writes } from "./writes.js";
 
 /** An update fails if other writers get in its way this many times. */
@@ -47,7 +47,7 @@ export class Updater<F extends object> {
         if (!hasChanged || attempt === ATTEMPTS_MAX) throw error;
         call.write = undefined;
       }
-      await sleep(Math.random() * Math.min(2 ** attempt, 200), this.nodes.closing.signal);
+      await sleep(Math.random() * Math.min(2 ** attempt, 200), this.nodes.closing);
     }
   }
 

@@ -12,7 +12,8 @@ import { LOCK_HEADER, type Mark, currentMarks, marked, quorumRefusals, track } f
 import type { Priority } from "./messages.js";
 import { type Answer, type Nodes, type Request, SILENCE_MS_MAX, isRead, request } from "./nodes.js";
 import { DocumentQueues, QueuedCall, detectsNesting } from "./ordering.js";
-import { type Session, onAbort, scope } from "./retry.js";
+import type { Session } from "./retry.js";
+import { type Signal, onAbort, scope } from "./scopes.js";
 import { type Result, SHARED_PATH, Sharing, resultsOf } from "./shared.js";
 
 /**
@@ -63,7 +64,7 @@ export class Writes {
     queueMax: number,
   ) {
     this.backlog = new Backlog(queueMax);
-    this.queues = new DocumentQueues(queueMax, nodes.closing.signal);
+    this.queues = new DocumentQueues(queueMax, nodes.closing);
   }
 
   get length(): number {
@@ -79,11 +80,11 @@ export class Writes {
     return marked(request, marks, this.nodes.platform.heldLocks);
   }
 
-  async add(request: Request, priority?: Priority, signal?: AbortSignal, marks = this.marks()): Promise<any> {
+  async add(request: Request, priority?: Priority, signal?: Signal, marks = this.marks()): Promise<any> {
     return track(marks, this.addInOrder(this.marked(request, marks), priority, signal));
   }
 
-  private async addInOrder(request: Request, priority?: Priority, signal?: AbortSignal): Promise<any> {
+  private async addInOrder(request: Request, priority?: Priority, signal?: Signal): Promise<any> {
     this.checkAccepts();
     const call = this.queues.callFor(request);
     const addNow = () => {
@@ -96,7 +97,7 @@ export class Writes {
   }
 
   /** Adds a write to the backlog, even if an update of its document is under way. */
-  addNow(request: Request, priority: Priority = "normal", signal?: AbortSignal): Write {
+  addNow(request: Request, priority: Priority = "normal", signal?: Signal): Write {
     signal?.throwIfAborted();
     const write = new Write(request);
     this.backlog.add(write, priority);
@@ -106,7 +107,7 @@ export class Writes {
   }
 
   /** Runs `update` after the earlier updates of its document. Later writes of the document wait for its end. */
-  addUpdate<T>(path: string, update: (call: QueuedCall) => Promise<T>, priority?: Priority, signal?: AbortSignal) {
+  addUpdate<T>(path: string, update: (call: QueuedCall) => Promise<T>, priority?: Priority, signal?: Signal) {
     // Report a wrong priority now, because the update may never write.
     rankOf(priority ?? "normal");
     this.checkAccepts();
@@ -118,7 +119,7 @@ export class Writes {
    * Waits for the queued writes that can change the answer to a request that is not queued itself. Unlike those writes,
    * it does not wait through an outage.
    */
-  async awaitEarlier(request: Request, signal?: AbortSignal): Promise<void> {
+  async awaitEarlier(request: Request, signal?: Signal): Promise<void> {
     if (!this.length || NODE_ROUTES.test(request.path)) return;
     const isAffected = affectedBy(request);
     const writes = [...this.backlog.all()].filter((write) => isAffected(write.documents));
@@ -127,7 +128,7 @@ export class Writes {
     const calls = mayBeNested ? [] : this.queues.pending(0).filter((call) => isAffected(call.documents));
     if (!writes.length && !calls.length) return;
 
-    const limit = scope([signal, this.nodes.closing.signal], this.nodes.timeoutMs);
+    const limit = scope([signal, this.nodes.closing], this.nodes.timeoutMs);
     let cause = `they have no result after ${this.nodes.timeoutMs} ms (\`timeoutMs\`)`;
     const onOutage = (failure: FolkmootError) => {
       cause = failure.message;
@@ -136,7 +137,7 @@ export class Writes {
     this.followers.add(onOutage);
     const ends = writes.map((write) => write.ended);
     for (const call of calls) ends.push(call.ended.then(() => call.write?.ended));
-    const haveEnded = await endsWithin(Promise.all(ends), undefined, limit.signal);
+    const haveEnded = await endsWithin(Promise.all(ends), undefined, limit);
     this.followers.delete(onOutage);
     limit.abort();
     signal?.throwIfAborted();
@@ -194,7 +195,7 @@ export class Writes {
   }
 
   /** A write that a node may have received stays in the backlog, so that the later ones keep their order. */
-  private withdrawOnAbort(write: Write, signal: AbortSignal): void {
+  private withdrawOnAbort(write: Write, signal: Signal): void {
     const stopListening = onAbort(signal, () => {
       if (this.backlog.sent.has(write)) write.reject(abortedTooLate(signal));
       else if (this.backlog.has(write)) this.backlog.remove(write).reject(signal.reason);
@@ -242,7 +243,7 @@ export class Writes {
 
   /** Tries the nodes in turn, until one may have received a write. Returns nothing if all writes were aborted. */
   private async deliver(): Promise<Answer | undefined> {
-    const retry = this.nodes.retry(this.nodes.closing.signal, this.session);
+    const retry = this.nodes.retry(this.nodes.closing, this.session);
     let unanswered = 0;
     let withoutQuorum = 0;
     for (let node = this.nodes.current, renewals = 0; !this.nodes.isClosed; ) {

@@ -1,7 +1,7 @@
 """Runs the operations of LangGraph on one collection. The caller has already computed the embeddings."""
 
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import takewhile
 from os.path import commonprefix
@@ -19,14 +19,15 @@ from .connection import Writer, at_one_node, lag_of
 
 # The limit of a node for the documents on one page, the results of one search, and the writes in one batch.
 PAGE_LEN_MAX = 1_000
-# A filter can have 1,024 bytes. The rest is for the expiry.
+# A node of version 0.5 takes a filter of 1,024 bytes. The rest is for the expiry.
 IDS_BYTES_MAX = 820
-# Fewer items of a namespace are read one by one, because a shared request visits all items between them.
-SHARED_GETS_MIN = 8
+# A page of namespaces is this short if most of them may be cut to the same one.
+CUT_PAGE_LEN = 100
 # More reads at once would only wait at the node, which allows a token 64 searches.
 READS_MAX = 8
 # Reads leave out the embeddings, which are the largest part of most documents.
 SELECT = "doc.item"
+NAMESPACE = "doc.item.namespace"
 
 Found = dict[str, Any]
 
@@ -39,8 +40,7 @@ class Items:
     async def get(self, namespace: tuple[str, ...], ops: Sequence[GetOp]) -> dict[str, Found]:
         """Returns the documents of one namespace by their keys."""
         keys = {layout.id_of(namespace, op.key): op.key for op in ops}
-        groups = _id_groups(sorted(keys)) if len(keys) >= SHARED_GETS_MIN else ([id] for id in keys)
-        pages = await self._client._nodes.driver.gather(partial(self._get, it) for it in groups)
+        pages = await self._client._nodes.driver.gather(partial(self._get, it) for it in _id_groups(sorted(keys)))
         found = {keys[it["id"]]: it for some in pages for it in some}
         await self._renew([found[key] for key in {op.key for op in ops if op.refresh_ttl} & found.keys()])
         return found
@@ -64,11 +64,29 @@ class Items:
         return [SearchItem(**layout.arguments_of(it), score=it.get("score")) for it in found]
 
     async def namespaces(self, op: ListNamespacesOp) -> list[tuple[str, ...]]:
-        conditions = op.match_conditions or ()
+        """Reads at most one item of each namespace. The ids have another order, so `limit` cannot end the search."""
+        conditions, depth = op.match_conditions or (), op.max_depth
         start = next((it.path for it in conditions if it.match_type == "prefix"), ())
-        prefix = layout.prefix_of(tuple(takewhile(lambda label: label != "*", start)))
-        found = {it async for it in self._namespaces(prefix) if all(layout.matches(it, one) for one in conditions)}
-        return sorted({namespace[: op.max_depth] for namespace in found})[op.offset : op.offset + op.limit]
+        fixed = tuple(takewhile(lambda label: label != "*", start))
+        all_match = all(it.match_type == "prefix" and tuple(it.path) == fixed for it in conditions)
+        # If only the next label counts, one item can stand for all namespaces with that label.
+        is_shallow = all_match and depth in range(len(fixed) + 2)
+        query = {
+            "prefix": layout.prefix_of(fixed),
+            "delimiters": layout.END_OF_LABEL if is_shallow else layout.END_OF_NAMESPACE,
+            "where": layout.is_live(),
+            "select": NAMESPACE,
+            "limit": PAGE_LEN_MAX if is_shallow or depth is None else CUT_PAGE_LEN,
+        }
+        found, after = set[tuple[str, ...]](), None
+        while True:
+            page = await self._page(**query, after=after)
+            listed = [tuple(it["fields"][NAMESPACE]) for it in page["items"]]
+            found.update(it[:depth] for it in listed if all(layout.matches(it, one) for one in conditions))
+            if (after := page["next"]) is None:
+                return sorted(found)[op.offset : op.offset + op.limit]
+            if depth and listed and len(cut := listed[-1][:depth]) == depth and cut in found:
+                after = max(after, layout.end_of(cut))
 
     async def write(self, puts: Sequence[tuple[PutOp, list[str]]]) -> None:
         """Writes each item with its embeddings. If a value is not JSON, it writes nothing."""
@@ -93,12 +111,9 @@ class Items:
                     return deleted
 
     async def _get(self, ids: list[str]) -> list[Found]:
-        # An id is the first one that starts with itself. Unlike a read, a list can filter and select.
-        prefix, where, after = commonprefix(ids), layout.is_live(), None
-        if len(ids) > 1:
-            # If an item is missing, a later one fills its place. That ends the search.
-            where, after = f"(id in {layout.literal(ids)} || id > {layout.literal(ids[-1])}) && {where}", ids[0][:-1]
-        return [it for it in await self._list(prefix, where, len(ids), after) if it["id"] in ids]
+        # Unlike a read, a list can filter and select. An id is the first one that starts with itself.
+        where = layout.is_live() if len(ids) == 1 else f"id in {layout.literal(ids)} && {layout.is_live()}"
+        return [it for it in await self._list(commonprefix(ids), where, len(ids)) if it["id"] in ids]
 
     def _writes(self, op: PutOp, embeddings: list[str]) -> list[dict[str, Any]]:
         put = {"op": "put", "collection": self._collection, "id": layout.id_of(op.namespace, op.key)}
@@ -136,18 +151,8 @@ class Items:
         half = len(found) // 2
         return await self._if_unchanged(found[:half], **write) + await self._if_unchanged(found[half:], **write)
 
-    async def _namespaces(self, prefix: str) -> AsyncIterator[tuple[str, ...]]:
-        select, after = "doc.item.namespace", None
-        while True:
-            page = await self._page(prefix=prefix, where=layout.is_live(), select=select, after=after, limit=100)
-            for it in page["items"]:
-                yield (last := tuple(it["fields"][select]))
-            if page["next"] is None:
-                return
-            after = max(page["next"], layout.end_of(last))
-
-    async def _list(self, prefix: str, where: str, limit: int, after: str | None = None) -> list[Found]:
-        found: list[Found] = []
+    async def _list(self, prefix: str, where: str, limit: int) -> list[Found]:
+        found, after = list[Found](), None
         while len(found) < limit:
             wanted = min(limit - len(found), PAGE_LEN_MAX)
             page = await self._page(prefix=prefix, where=where, select=SELECT, limit=wanted, after=after)
@@ -165,11 +170,11 @@ class Items:
 
 
 def _id_groups(ids: Sequence[str]) -> Iterator[list[str]]:
-    """Fills each filter with as many ids as fit. A filter has its last id twice."""
+    """Fills each filter with as many ids as fit."""
     group, size = list[str](), 0
     for id in ids:
         id_size = len(layout.literal(id).encode()) + 1
-        if group and size + 2 * id_size > IDS_BYTES_MAX:
+        if group and size + id_size > IDS_BYTES_MAX:
             yield group
             group, size = [], 0
         group.append(id)

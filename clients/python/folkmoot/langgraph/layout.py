@@ -26,6 +26,8 @@ from langgraph.store.base import MatchCondition, PutOp
 # A longer label or key appears in the id as a hash. An id can have 512 bytes, so it has room for at least 6 parts.
 PART_BYTES_MAX = 80
 RESERVED = re.compile(r"[%/=\x00-\x1f\x7f-\x9f]")
+# The characters at which the next label of an id ends, and the one at which its whole namespace ends.
+END_OF_LABEL, END_OF_NAMESPACE = "/=", "="
 OPERATORS = {"$eq": "==", "$ne": "!=", "$gt": ">", "$gte": ">=", "$lt": "<", "$lte": "<="}
 
 
@@ -39,8 +41,8 @@ def id_of(namespace: tuple[str, ...], key: str) -> str:
 
 
 def end_of(namespace: tuple[str, ...]) -> str:
-    """An id that comes right after the keys of a namespace, because `>` follows `=`."""
-    return f"{prefix_of(namespace)}>"
+    """An id that comes right after those of a namespace and of all below it, because `0` follows `/`."""
+    return f"{prefix_of(namespace)[:-1]}0"
 
 
 def fields_of(op: PutOp, embeddings: list[str]) -> dict[str, Any]:
@@ -73,7 +75,8 @@ def is_live(at: float | None = None) -> str:
 def filter_of(wanted: Mapping[str, Any] | None) -> str:
     """Translates the filter of a search. The result also leaves out expired items."""
     members = (_member("doc.item.value", name, value) for name, value in (wanted or {}).items())
-    return " && ".join([is_live(), *(condition for member in members for condition in member)])
+    # The expiry comes last, because the node needs its slow interpreter for it.
+    return " && ".join([*(condition for member in members for condition in member), is_live()])
 
 
 def matches(namespace: tuple[str, ...], condition: MatchCondition) -> bool:
@@ -95,7 +98,8 @@ def _member(path: str, name: str, wanted: Any) -> Iterator[str]:
     if exact == nested:
         return _conditions(exact, wanted)
     first, second = (" && ".join(_conditions(it, wanted)) for it in (exact, nested))
-    return iter([f"({exact} != null ? {first} : {second})"])
+    # With `?:`, the node would need its slow interpreter.
+    return iter([f"({exact}!=null&&{first}||{exact}==null&&{second})"])
 
 
 def _conditions(path: str, wanted: Any) -> Iterator[str]:
