@@ -8,7 +8,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use tokio::runtime::Runtime;
 
-use crate::{headline, heal, load, peers, sustained, trial};
+use crate::{calls, headline, heal, load, peers, sustained, tasks, trial};
 
 /// Measure this build on this machine.
 ///
@@ -24,6 +24,7 @@ Examples:
   folkmoot-bench headline --out results
   folkmoot-bench sustained --json > figures.json
   folkmoot-bench peers --out results
+  folkmoot-bench tasks --out results
   folkmoot-bench heal --out results
   folkmoot-bench load --out load
   folkmoot-bench trial --workers openb_nodes.csv --tasks openb_pods.csv --out hour"
@@ -41,9 +42,12 @@ enum Benchmark {
     Headline(headline::HeadlineArgs),
     Sustained(sustained::SustainedArgs),
     Peers(peers::PeersArgs),
+    Tasks(tasks::TasksArgs),
     Heal(heal::HealArgs),
     Load(load::LoadArgs),
     Trial(trial::TrialArgs),
+    #[command(hide = true)]
+    Calls(calls::CallsArgs),
 }
 
 /// Parses the command line, runs the benchmark, and prints errors to stderr.
@@ -66,9 +70,11 @@ fn run(benchmark: &Benchmark, output: Output) -> Result<(), Error> {
         Benchmark::Headline(args) => runtime.block_on(headline::headline(args, output)),
         Benchmark::Sustained(args) => runtime.block_on(sustained::sustained(args, output)),
         Benchmark::Peers(args) => runtime.block_on(peers::peers(args, output)),
+        Benchmark::Tasks(args) => runtime.block_on(tasks::tasks(args, output)),
         Benchmark::Heal(args) => runtime.block_on(heal::heal(args, output)),
         Benchmark::Load(args) => runtime.block_on(load::load(args, output)),
         Benchmark::Trial(args) => runtime.block_on(trial::trial(args, output)),
+        Benchmark::Calls(args) => runtime.block_on(calls::calls(args)),
     }
 }
 

@@ -11,17 +11,23 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
+use super::relay::Relays;
 use super::servers::{READY_TIMEOUT, addresses, free_ports};
 use crate::client::{ETCD_LEASE, LEASE_S};
 
 pub const PROGRAM: &str = "etcd";
 
 /// Also creates the lease that all locks use.
-pub async fn start(nodes: usize, dir: &Path) -> Result<(Vec<Child>, Vec<String>), Error> {
+pub async fn start(nodes: usize, dir: &Path, relays: &mut Relays) -> Result<(Vec<Child>, Vec<String>), Error> {
     let ports = free_ports(2 * nodes)?;
-    let urls: Vec<String> = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
+    let url = |port: &u16| format!("http://127.0.0.1:{port}");
+    let urls: Vec<String> = ports.iter().map(url).collect();
     let (api, peers) = urls.split_at(nodes);
-    let members: Vec<String> = peers.iter().enumerate().map(|(n, url)| format!("e{n}={url}")).collect();
+    let mut advertised = Vec::new();
+    for port in &ports[nodes..] {
+        advertised.push(url(&relays.in_front_of(*port).await?));
+    }
+    let members: Vec<String> = advertised.iter().enumerate().map(|(n, url)| format!("e{n}={url}")).collect();
     let mut children = Vec::new();
     for (n, (api, peer)) in api.iter().zip(peers).enumerate() {
         let name = format!("e{n}");
@@ -29,7 +35,7 @@ pub async fn start(nodes: usize, dir: &Path) -> Result<(Vec<Child>, Vec<String>)
         command.args(["--logger", "zap", "--log-level", "error", "--name", &name]);
         command.arg("--data-dir").arg(dir.join(&name));
         command.args(["--listen-client-urls", api, "--advertise-client-urls", api]);
-        command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
+        command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", &advertised[n]]);
         command.args(["--initial-cluster", &members.join(",")]).stdout(Stdio::null());
         children.push(spawn(command, "ETCD_", &dir.join(format!("{name}.log")))?);
     }

@@ -1,6 +1,7 @@
 //! The running processes of one system.
 
 use std::net::TcpListener;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use folkmoot_terminal::exit::Error;
 use rustix::process::Signal;
 use tokio::process::{Child, Command};
 
+use super::relay::Relays;
 use super::{etcd, nats, redis};
 use crate::client::{Protocol, Server};
 
@@ -29,6 +31,7 @@ pub struct Servers {
     /// The processes, if the system is not Folkmoot. Those of etcd are in the order of the addresses.
     children: Vec<Child>,
     nodes: Option<Driver>,
+    _relays: Relays,
 }
 
 impl Servers {
@@ -44,26 +47,45 @@ impl Servers {
         parent: &Path,
         program: Option<PathBuf>,
     ) -> Result<Self, Error> {
+        Self::start_apart(system, nodes, parent, program, Relays::default()).await
+    }
+
+    /// The nodes of Folkmoot or etcd reach each other only through the `relays`. Clients reach them directly.
+    pub async fn start_apart(
+        system: Protocol,
+        nodes: usize,
+        parent: &Path,
+        program: Option<PathBuf>,
+        mut relays: Relays,
+    ) -> Result<Self, Error> {
         let (dir, _) = directory(Some(parent.join(format!("{system:?}-{nodes}"))))?;
         let (children, addresses) = match system {
-            Protocol::Folkmoot => return Self::folkmoot(nodes, &dir, program).await,
-            Protocol::Etcd => etcd::start(nodes, &dir).await?,
+            Protocol::Folkmoot => return Self::folkmoot(nodes, &dir, program, relays).await,
+            Protocol::Etcd => etcd::start(nodes, &dir, &mut relays).await?,
             Protocol::Redis => redis::start(nodes, &dir).await?,
             Protocol::Nats => nats::start(nodes, &dir).await?,
         };
-        Ok(Self { system, addresses, children, nodes: None })
+        Ok(Self { system, addresses, children, nodes: None, _relays: relays })
     }
 
-    async fn folkmoot(nodes: usize, dir: &Path, program: Option<PathBuf>) -> Result<Self, Error> {
+    async fn folkmoot(nodes: usize, dir: &Path, program: Option<PathBuf>, mut relays: Relays) -> Result<Self, Error> {
         let names = (1..=nodes).map(|n| format!("node-{n}")).collect();
-        let plan = Plan { names, dir: dir.into(), host_report: true, program, ..Plan::default() };
+        let mut plan = Plan { names, dir: dir.into(), host_report: true, program, ..Plan::default() };
+        if relays.are_needed() {
+            // A relay must know the port of its node before the node starts.
+            let base = free_range(2 * nodes)?;
+            plan.base_port = Some(base);
+            for (node, port) in (base + 1..).step_by(2).take(nodes).enumerate() {
+                plan.node_flags.push((node, format!("--advertise=127.0.0.1:{}", relays.in_front_of(port).await?)));
+            }
+        }
         let cluster = Driver::start(plan).await?;
         if nodes > 1 {
             wait_for_voters(&cluster.clients()).await?;
         }
         let address = |node: &NodeInfo| node.ready.api.trim_start_matches("http://").to_owned();
         let addresses = cluster.nodes().iter().map(address).collect();
-        Ok(Self { system: Protocol::Folkmoot, addresses, children: Vec::new(), nodes: Some(cluster) })
+        Ok(Self { system: Protocol::Folkmoot, addresses, children: Vec::new(), nodes: Some(cluster), _relays: relays })
     }
 
     /// A client that writes to the leader.
@@ -177,16 +199,29 @@ pub async fn metric(node: &Client, name: &str) -> Result<f64, Error> {
     value.ok_or_else(|| Error::Failed(format!("the node has no metric {name}: measure a newer program")))
 }
 
-/// Finds free ports. All ports stay bound until the last one is found, so they are all different. They lie below those
-/// that the kernel hands out, because any new socket could take one of those before the server has started.
+/// These ports lie below those that the kernel hands out, because any new socket could take one of those before the
+/// server has started.
+const PORTS: Range<u16> = 10_000..32_768;
+const PORT_TRIES_MAX: usize = 1_000;
+
+/// Finds free ports. All ports stay bound until the last one is found, so they are all different.
 pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Error> {
-    const TRIES_MAX: usize = 1_000;
     let bind = |port: u16| Some((port, TcpListener::bind(("127.0.0.1", port)).ok()?));
-    let held = Vec::from_iter((0..TRIES_MAX).filter_map(|_| bind(rand::random_range(10_000..32_768))).take(count));
+    let held = Vec::from_iter((0..PORT_TRIES_MAX).filter_map(|_| bind(rand::random_range(PORTS))).take(count));
     match held.len() == count {
         true => Ok(held.iter().map(|(port, _)| *port).collect()),
-        false => Err(Error::Failed("cannot find a free port between 10000 and 32767 on 127.0.0.1".to_owned())),
+        false => Err(no_free_port()),
     }
+}
+
+/// Finds so many free ports in a row, and returns the first.
+fn free_range(count: usize) -> Result<u16, Error> {
+    let is_free = |first: &u16| (*first..).take(count).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
+    (0..PORT_TRIES_MAX).map(|_| rand::random_range(PORTS)).find(is_free).ok_or_else(no_free_port)
+}
+
+fn no_free_port() -> Error {
+    Error::Failed(format!("cannot find a free port between {} and {} on 127.0.0.1", PORTS.start, PORTS.end - 1))
 }
 
 /// The addresses of these ports. The one with the index `leader` is first.

@@ -50,6 +50,23 @@ async fn the_comparison_measures_every_system_and_names_a_broken_peer() {
 }
 
 #[tokio::test]
+#[ignore = "needs `etcd`, `redis-server`, Node and `.ci/install npm bullmq`"]
+async fn locks_and_tasks_are_measured_for_each_system_in_each_setup() {
+    let dir = tempfile::tempdir().unwrap();
+    let results = bench("tasks", dir.path(), &[]).await.json()["results"].take();
+    let rows = results["rows"].as_array().unwrap();
+    // One node has no rows that need three.
+    assert_eq!(rows.len(), 4 + 9 + 9, "{results}");
+    for row in rows {
+        let systems = row["systems"].as_array().unwrap();
+        let recipes = if row["setup"] != "one-node" && row["row"].as_str().unwrap().contains("worker") { 2 } else { 1 };
+        assert_eq!(systems.len(), 1 + recipes, "{row}");
+        assert!(systems.iter().all(|system| system["figures"]["per_s"].as_f64() > Some(0.0)), "{row}");
+    }
+    assert!(page(dir.path(), "tasks", 0).contains("| time of a task, in round trips | "));
+}
+
+#[tokio::test]
 #[ignore = "needs `etcd`"]
 async fn a_heal_is_measured_with_and_without_conflicts_and_for_etcd() {
     let dir = tempfile::tempdir().unwrap();

@@ -34,6 +34,7 @@ fn each_command_in_a_message_or_a_page_exists() {
     assert_eq!(problem(&program, "config check", false), Some("does not exist"));
     assert_eq!(problem(&program, "members", false), Some("needs a subcommand"));
     let files = FOLDERS.iter().flat_map(|folder| below(&root.join(folder))).chain([root.join("README.md")]);
+    let files = files.filter(|file| !file.iter().any(|part| part == "node_modules"));
     let mut count = 0;
     let mut wrong = Vec::new();
     for file in files {
