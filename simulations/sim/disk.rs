@@ -149,7 +149,7 @@ impl Disk {
         }
         let rows = flush.rows();
         self.write_rows(&rows);
-        for write in rows.writes.iter().filter(|_| flush.is_commit) {
+        for write in rows.writes.iter().filter(|_| flush.is_commit && !flush.are_votes_logged) {
             self.image.note_committed(write.tree, &write.key, write.value.as_deref());
         }
     }

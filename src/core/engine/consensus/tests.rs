@@ -314,6 +314,33 @@ fn a_voter_answers_only_after_its_disk_write() {
 }
 
 #[test]
+fn a_lock_is_granted_during_a_commit_that_skips_the_log_and_survives_with_or_without_it() {
+    for is_flush_done in [false, true] {
+        let mut world = TestCluster::with_limits(1, Limits { record_bytes: 2_048, ..Limits::default() });
+        world.settle();
+        world.slow_disks = true;
+        world.put(0, "a/large", json!({"v": "x".repeat(4_000)}));
+        let (ticket, votes) = world.nodes[0].pending.pop_front().unwrap();
+        world.complete(0, ticket, votes);
+        let (ticket, flush) = world.nodes[0].pending.pop_front().unwrap();
+
+        let asked = world.ask_lock(0, acquire(1));
+        world.sync(0);
+        assert!(matches!(world.answer(0, asked), Some(Ok(QuorumReply::Lock(LockVerdict::Granted(_))))));
+        assert!(!world.replica(0).disk().durable().covers_all(world.replica(0).state().clock()));
+
+        if is_flush_done {
+            world.complete(0, ticket, flush);
+        }
+        world.slow_disks = false;
+        world.restart(0, None);
+        world.settle();
+        assert_eq!(world.refused(0, acquire(2)), 1);
+        assert_eq!(world.get(0, "a/large").is_object(), is_flush_done);
+    }
+}
+
+#[test]
 fn a_lock_survives_a_restart_of_all_nodes() {
     let mut world = settled(3);
     world.granted(0, acquire(1));

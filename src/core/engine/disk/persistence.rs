@@ -8,8 +8,10 @@
 //! or the changes exceed [`Limits::record_bytes`]. A large flush goes through a redo file. The commit is durable as
 //! soon as this file is, and later commits use the log while the store takes the rows.
 //!
-//! At times the state cannot be committed: in the second stage of a join, or while it must skip the log and no flush can
-//! start. Commits then carry only this node's votes, so that leases do not expire.
+//! At times the state cannot be committed: in the second stage of a join, while it must skip the log and no flush can
+//! start, or while that flush runs. Commits then carry only this node's votes, so that leases do not expire. For this,
+//! a commit that is too large for the log still leaves its votes there. So the log has no gap, and its later votes fit
+//! the store with and without the flush.
 //!
 //! A *rewrite* is a flush that writes a whole new store from memory. It needs nothing of the old store or the log, so it
 //! is the way out of a store that is damaged or mostly garbage, and it can take the place of writes that keep failing.
@@ -42,8 +44,8 @@ const REWRITE_FLUSHES_MAX: usize = 16;
 pub struct Persistence {
     /// The clock of the state on this disk.
     durable: Clock,
-    /// The state at its last commit: its checksum, and the size of its replica table.
-    committed: (u64, usize),
+    /// The size of the replica table at the last commit of the state.
+    committed_replicas: usize,
     /// No commit starts while a restore prepares the state.
     is_paused: bool,
     next_write_id: u64,
@@ -114,6 +116,11 @@ impl InFlightWrite {
             DiskWrite::Append(append) => &append.record,
         }
     }
+
+    /// True if commits of votes alone need not wait for this write.
+    fn lets_votes_pass(&self) -> bool {
+        self.commit.is_none() || matches!(&self.write, DiskWrite::Flush(flush) if flush.are_votes_logged)
+    }
 }
 
 pub(in crate::engine) struct PersistenceContext<'a> {
@@ -148,6 +155,8 @@ pub(in crate::engine) struct AfterCommit {
     pub answers: Vec<DeferredAnswer>,
     /// The number of commits so far in which this node, as a voter, has changed a register.
     pub votes: u64,
+    /// True if a vote confirms writes of this commit, so that it must not reach the disk without them.
+    pub votes_need_state: bool,
 }
 
 impl AfterCommit {
@@ -157,13 +166,19 @@ impl AfterCommit {
         earlier.answers.append(&mut self.answers);
         self.answers = earlier.answers;
     }
+
+    /// Takes the part that waits only for the votes.
+    fn take_votes(&mut self) -> Self {
+        Self { answers: std::mem::take(&mut self.answers), votes: self.votes, ..Self::default() }
+    }
 }
 
 /// A commit that is on its way to the disk, with what happens once it is durable: `clock` becomes the durable clock,
 /// the waiting work is released, and the flush, if any, starts.
 #[derive(Debug)]
 struct PendingCommit {
-    clock: Clock,
+    /// `None` if the commit has only votes.
+    clock: Option<Clock>,
     after_commit: AfterCommit,
     /// The store must not get ahead of the log, so this flush waits for the record.
     flush: Option<Flush>,
@@ -177,7 +192,7 @@ impl Persistence {
         let files = log.files.into_iter().filter(|(first, _)| *first < next);
         Self {
             durable: state.clock().clone(),
-            committed: (state.checksum(), state.replica_table().len()),
+            committed_replicas: state.replica_table().len(),
             is_paused: log.is_restoring,
             next_write_id: 1,
             in_flight: Vec::new(),
@@ -221,7 +236,7 @@ impl Persistence {
             return true;
         }
         // Only one commit runs at a time. The changes that come meanwhile share the next one.
-        if self.in_flight.iter().any(|running| running.commit.is_some()) {
+        if self.is_committing() && !(has_answers && self.in_flight.iter().all(InFlightWrite::lets_votes_pass)) {
             return false;
         }
         if !is_touched && !self.is_flush_due(cx) {
@@ -236,6 +251,10 @@ impl Persistence {
         self.bytes_behind_flush() < file_bytes_max
     }
 
+    fn is_committing(&self) -> bool {
+        self.in_flight.iter().any(|running| running.commit.is_some())
+    }
+
     /// The size of the records that have come since the running flush began. A rewrite takes longer than other flushes,
     /// so some of them do not count then. Otherwise it would stop the writers of a large state.
     fn bytes_behind_flush(&self) -> usize {
@@ -243,9 +262,11 @@ impl Persistence {
         self.current_file_bytes().saturating_sub(if is_rewriting { self.rewrite_log_bytes } else { 0 })
     }
 
-    /// False if the state must wait for the end of a join, or must skip the log while no flush can start.
+    /// False if the state must wait for the end of a join or for an earlier commit, or must skip the log while no flush
+    /// can start.
     pub(in crate::engine) fn can_commit(&self, cx: &PersistenceContext<'_>) -> bool {
-        cx.state.join_stage() != Some(JoinStage::Revealed) && (self.log_file(cx).is_some() || self.can_flush(cx))
+        let can_append = self.log_file(cx).is_some() && !self.is_committing();
+        cx.state.join_stage() != Some(JoinStage::Revealed) && (can_append || self.can_flush(cx))
     }
 
     fn can_flush(&self, cx: &PersistenceContext<'_>) -> bool {
@@ -275,12 +296,20 @@ impl Persistence {
     }
 
     /// Gives up the failed writes, because a rewrite follows. It keeps their rows for the trees that the rewrite does not
-    /// take from memory. Returns the record of a failed commit, and what has waited for that commit.
+    /// take from memory. Returns the records of the failed commits, and what has waited for them.
     fn give_up_failed_writes(&mut self) -> Option<(Vec<u8>, AfterCommit)> {
         let failed = std::mem::take(&mut self.in_flight);
         let rows = failed.iter().filter_map(InFlightWrite::flush).flat_map(|flush| &flush.rows.writes);
         self.rows.splice(..0, rows.filter(|row| row.tree != StoreTree::Cells).cloned());
-        failed.into_iter().find_map(|failed| Some((failed.record().to_vec(), failed.commit?.after_commit)))
+        let mut given_up: Option<(Vec<u8>, AfterCommit)> = None;
+        for mut failed in failed {
+            let Some(mut commit) = failed.commit.take() else { continue };
+            let (records, after_commit) = given_up.get_or_insert_default();
+            records.extend_from_slice(failed.record());
+            commit.after_commit.take_over(std::mem::take(after_commit));
+            *after_commit = commit.after_commit;
+        }
+        given_up
     }
 
     /// Allows commits, after a restore has prepared the state.
@@ -306,19 +335,25 @@ impl Persistence {
         after_commit: AfterCommit,
         cx: &mut PersistenceContext<'_>,
     ) {
-        let (checksum, replicas) = self.committed;
+        let append = self.append_votes(file, &rows, cx);
+        let number = self.take_number(rows, cx);
+        self.start_write(append, number, Some(PendingCommit { clock: None, after_commit, flush: None }), cx);
+    }
+
+    /// Makes the next record of the log from the votes among `rows`. It has no checksum, because a start may replay it
+    /// on the state before a running flush, or on the state after it.
+    fn append_votes(&mut self, file: LogFileHeader, rows: &WriteBatch, cx: &PersistenceContext<'_>) -> DiskWrite {
         let mut record = ByteWriter::new();
         // The rows can name these replicas by their slots. The state's own record will repeat them, which does no harm.
-        for slot in replicas..cx.state.replica_table().len() {
+        for slot in self.committed_replicas..cx.state.replica_table().len() {
             JournalChange::Replica(*cx.state.replica_table().id(Slot(slot as u32))).write(&mut record);
         }
-        write_rows(&rows, &mut record);
-        JournalChange::End { at_ms: cx.now.wall_ms, checksum }.write(&mut record);
-        let number = self.take_number(rows, cx);
-        let append = LogAppend { file, number, record: record.bytes };
+        // The log takes no empty record.
+        JournalChange::Replica(cx.own.id).write(&mut record);
+        write_rows(rows.writes.iter().filter(|row| row.tree == StoreTree::Ballots), &mut record);
+        let append = LogAppend { file, number: self.next, record: record.bytes };
         self.record_append(&append, self.durable.get(cx.own.slot));
-        let commit = PendingCommit { clock: self.durable.clone(), after_commit, flush: None };
-        self.start_write(DiskWrite::Append(Arc::new(append)), number, Some(commit), cx);
+        DiskWrite::Append(Arc::new(append))
     }
 
     /// Returns the number of a new commit, and keeps its rows for the next flush.
@@ -339,22 +374,25 @@ impl Persistence {
     ) {
         let own_seq = cx.state.clock().get(cx.own.slot);
         let mut file = self.log_file(cx);
+        let mut file_for_votes =
+            self.log_file_for_votes(cx).filter(|_| file.is_none() && !after_commit.votes_need_state);
         let with_flush = self.is_flush_due(cx);
         let mut record = cx.state.restart_journal(cx.config.limits.record_bytes).unwrap_or_default();
         if with_flush && let Some((earlier_record, earlier)) = self.give_up_failed_writes() {
             // The log lacks that commit, so it cannot take this one.
             file = file.filter(|_| cx.config.planted(Mutant::FailedCommitSkipped));
+            file_for_votes = None;
             if file.is_none() {
                 record.bytes.splice(..0, earlier_record);
             }
             after_commit.take_over(earlier);
         }
         if file.is_some() {
-            write_rows(&rows, &mut record);
+            write_rows(&rows.writes, &mut record);
         }
-        let checksum = cx.state.checksum();
-        JournalChange::End { at_ms: cx.now.wall_ms, checksum }.write(&mut record);
-        self.committed = (checksum, cx.state.replica_table().len());
+        JournalChange::End { at_ms: cx.now.wall_ms, checksum: cx.state.checksum() }.write(&mut record);
+        let votes = file_for_votes.map(|file| self.append_votes(file, &rows, cx));
+        self.committed_replicas = cx.state.replica_table().len();
         cx.out.commit.on_commit(cx.now);
         let number = self.take_number(rows, cx);
         let (write, flush) = match file {
@@ -366,7 +404,11 @@ impl Persistence {
             }
             None => {
                 let flush = self.take_flush(info, cx);
-                (DiskWrite::Flush(Arc::new(Flush { is_commit: true, record: record.bytes, ..flush })), None)
+                let flush = Flush { is_commit: true, are_votes_logged: votes.is_some(), record: record.bytes, ..flush };
+                match votes {
+                    Some(votes) => (votes, Some(flush)),
+                    None => (DiskWrite::Flush(Arc::new(flush)), None),
+                }
             }
         };
         let clock = cx.state.clock().clone();
@@ -374,7 +416,7 @@ impl Persistence {
             self.durable = clock.clone();
             cx.out.emit(Event::Durable { seq: own_seq });
         }
-        let commit = PendingCommit { clock, after_commit, flush };
+        let commit = PendingCommit { clock: Some(clock), after_commit, flush };
         self.start_write(write, number, Some(commit), cx);
     }
 
@@ -471,15 +513,25 @@ impl Persistence {
         Some(self.on_committed(commit, number, cx))
     }
 
-    fn on_committed(&mut self, commit: PendingCommit, number: u64, cx: &mut PersistenceContext<'_>) -> AfterCommit {
+    fn on_committed(&mut self, mut commit: PendingCommit, number: u64, cx: &mut PersistenceContext<'_>) -> AfterCommit {
+        if let Some(flush) = commit.flush.take_if(|flush| flush.is_commit) {
+            // The record had only the votes. The rest of the commit waits for its flush.
+            let votes = commit.after_commit.take_votes();
+            self.start_write(DiskWrite::Flush(Arc::new(flush)), number, Some(commit), cx);
+            return votes;
+        }
         cx.out.statistics.commits += 1;
-        if std::mem::take(&mut self.has_commit_failed) {
+        let is_failing = self.in_flight.iter().any(|running| running.has_failed && running.commit.is_some());
+        if self.has_commit_failed && !is_failing {
+            self.has_commit_failed = false;
             cx.out.emit(Event::StorageRecovered);
         }
-        let before = std::mem::replace(&mut self.durable, commit.clock).get(cx.own.slot);
-        let seq = self.durable.get(cx.own.slot);
-        if seq > before {
-            cx.out.emit(Event::Durable { seq });
+        if let Some(clock) = commit.clock {
+            let before = std::mem::replace(&mut self.durable, clock).get(cx.own.slot);
+            let seq = self.durable.get(cx.own.slot);
+            if seq > before {
+                cx.out.emit(Event::Durable { seq });
+            }
         }
         if let Some(mut flush) = commit.flush {
             if cx.config.planted(Mutant::StoreAheadOfLog) {
@@ -556,8 +608,8 @@ impl Persistence {
     }
 }
 
-fn write_rows(rows: &WriteBatch, record: &mut ByteWriter) {
-    for StoreWrite { tree, key, value } in &rows.writes {
+fn write_rows<'a>(rows: impl IntoIterator<Item = &'a StoreWrite>, record: &mut ByteWriter) {
+    for StoreWrite { tree, key, value } in rows {
         JournalChange::Row { tree: *tree, key, value: value.as_deref() }.write(record);
     }
 }

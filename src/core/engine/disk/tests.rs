@@ -89,6 +89,8 @@ fn commits_use_the_log_again_as_soon_as_the_redo_file_is_synced() {
     let is_durable =
         |world: &TestCluster| world.replica(0).disk().durable().covers_all(world.replica(0).state().clock());
     world.put(0, "a/large", json!({"v": "x".repeat(4_000)}));
+    let (ticket, votes) = world.nodes[0].pending.pop_front().unwrap();
+    world.complete(0, ticket, votes);
     let (ticket, flush) = world.nodes[0].pending.pop_front().unwrap();
     assert!(matches!(flush, DiskWrite::Flush(_)) && !is_durable(&world));
     world.input(0, Input::RedoSynced { ticket });

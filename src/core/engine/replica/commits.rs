@@ -60,8 +60,10 @@ impl Replica {
 
     /// Starts a commit if there are changes and the disk is ready for them.
     pub(super) fn persist_if_due(&mut self, now: Now) {
-        let can_vote =
-            self.consensus.holds_back_questions() && self.consensus.can_answer_held_back(&lend!(consensus, self, now));
+        // If the changes are too large for the log, the votes reach the disk before them. So those that need them wait.
+        let can_vote = self.consensus.holds_back_questions()
+            && self.state.journal().is_recording()
+            && self.consensus.can_answer_held_back(&lend!(consensus, self, now));
         if can_vote {
             self.out.commit.request();
         }
@@ -74,7 +76,7 @@ impl Replica {
             if can_vote {
                 self.with_consensus(now, Consensus::answer_held_back);
             }
-            self.commit_all_changes(now);
+            self.commit_all_changes(can_vote, now);
         } else if self.consensus.has_waiting_answers() {
             // The state must wait, but the votes need not.
             self.commit_only_votes(now);
@@ -89,7 +91,7 @@ impl Replica {
         self.disk.commit_votes(file, rows, waiting, &mut lend!(disk, self, now));
     }
 
-    fn commit_all_changes(&mut self, now: Now) {
+    fn commit_all_changes(&mut self, votes_need_state: bool, now: Now) {
         let mut rows = WriteBatch::default();
         self.conflicts.take_rows(&mut rows);
         self.audit.take_rows(&mut rows);
@@ -98,7 +100,7 @@ impl Replica {
         let answers = self.consensus.take_rows(&mut rows);
         let cluster = self.membership.chosen_cluster().is_some();
         let votes = self.consensus.written_votes();
-        let waiting = AfterCommit { cluster, audit: self.audit.head(), answers, votes };
+        let waiting = AfterCommit { cluster, audit: self.audit.head(), answers, votes, votes_need_state };
 
         // Only a flush needs the stable clock, and only a rewrite needs all rows. So the disk asks for them on demand.
         let membership = &self.membership;

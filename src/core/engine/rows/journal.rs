@@ -38,7 +38,7 @@ pub enum JournalChange<'a> {
     Floor(Clock),
     /// A change of a row outside the state, for example a voter's promise.
     Row { tree: StoreTree, key: &'a [u8], value: Option<&'a [u8]> },
-    /// The last change of each record.
+    /// The last change of each record that commits the state.
     End { at_ms: u64, checksum: u64 },
 }
 

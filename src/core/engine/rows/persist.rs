@@ -46,6 +46,8 @@ pub struct Flush {
     pub is_rewrite: bool,
     /// True if this flush is also a commit. It then contains changes that are not in the log.
     pub is_commit: bool,
+    /// True if the log has the votes of that commit, and may get newer ones while the flush runs.
+    pub are_votes_logged: bool,
     /// The log record of this commit, from which the archive of past ops takes its batches. It has no batches if they
     /// exceeded the size limit of a record.
     pub record: Vec<u8>,
