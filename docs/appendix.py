@@ -1,9 +1,11 @@
 """A preprocessor for mdBook. Pages link to files outside this folder, such as examples. It adds these files to the
-book, so that the same links work in the repository and in the book."""
+book, so that the same links work in the repository and in the book. It also generates the reference of
+the Python package."""
 
 import json
 import os
 import re
+import subprocess
 import sys
 from pathlib import Path
 
@@ -46,10 +48,17 @@ def chapter(file: Path, outside: list[Path]) -> dict[str, object]:
     return {"name": name, "content": content, "path": str(place(file)), "sub_items": [], "parent_names": []}
 
 
+def python_reference() -> str:
+    command = [sys.executable, "-B", "-X", "utf8", str(DOCS / "python_api.py")]
+    return subprocess.check_output(command, encoding="utf-8")
+
+
 def main() -> None:
     _, book = json.load(sys.stdin)
     outside: list[Path] = []
     for page in (item["Chapter"] for item in book["items"] if "Chapter" in item):
+        if page["source_path"] == "data/python-api.md":
+            page["content"] = python_reference()
         page["content"] = relink(page["content"], DOCS / page["source_path"], outside)
     # The list grows during this loop, because the added pages have links too.
     chapters = {file: chapter(file, outside) for file in outside}

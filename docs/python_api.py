@@ -1,4 +1,4 @@
-"""Prints the reference of the Python package, from its docstrings. Save it as docs/data/python-api.md."""
+"""Prints the reference of the Python package, from its docstrings. docs/appendix.py puts it into the manual."""
 
 import ast
 import re
@@ -8,8 +8,6 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[1] / "clients/python/folkmoot"
 INTRODUCTION = """# Reference: the Python package
-
-<!-- docs/python_api.py makes this page from the docstrings. Do not edit it. -->
 
 This page lists everything that `import folkmoot` gives you. To begin, read about [the clients](clients.md), or
 [run a node inside your program](python.md).
