@@ -215,18 +215,17 @@ fn a_vote_on_the_other_side_replaces_the_fallback_and_the_audit_says_so() {
 
 #[test]
 fn an_escalation_that_a_catch_up_brings_counts_as_soon_as_readers_see_it() {
-    let mut world = TestCluster::with_limits(3, Limits { visited_at_once: 16, ..Limits::default() });
+    let mut world = TestCluster::with_limits(5, Limits { visited_at_once: 16, ..Limits::default() });
     world.put(0, "policies/p", timeout("max"));
     world.put(0, "things/1", json!({ "f": 0 }));
     world.settle();
+    // Two of five voters cannot decide.
+    let from_majority = [(0, 2), (0, 3), (0, 4), (1, 2), (1, 3), (1, 4)];
+    world.partition(&[0, 1], &[2, 3, 4]);
     make_conflict(&mut world);
-    world.heal();
-    while (0..3).any(|node| id(&world, node).is_none()) {
-        world.drain_wires();
-        world.advance_time(1);
-    }
+    world.heal_but(&from_majority);
+    world.run(2_000);
     world.partition(&[0], &[1]);
-    world.partition(&[0, 1], &[2]);
     // The wait of node 1 begins again, so it does not escalate by itself.
     world.run(15_000);
     world.restart(1, None);
@@ -235,8 +234,10 @@ fn an_escalation_that_a_catch_up_brings_counts_as_soon_as_readers_see_it() {
     assert_eq!((shown(&world, 0).1, shown(&world, 1).1), (json!(9), json!(4)));
 
     let note = format!("conflicts/{}", id(&world, 1).unwrap());
-    world.heal_but(&[(0, 2), (1, 2)]);
+    world.heal_but(&from_majority);
+    let deadline_ms = world.now.mono_ms() + 10_000;
     while world.get(1, &note) != world.get(0, &note) {
+        assert!(world.now.mono_ms() < deadline_ms, "the escalation did not arrive");
         world.drain_wires();
         world.advance_time(1);
     }
