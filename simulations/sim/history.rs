@@ -89,9 +89,9 @@ fn archive_view(world: &World, host: usize) -> Option<ArchiveView> {
 }
 
 /// A reader ends the pauses between the requests for missing ops.
-fn hurry_history(world: &mut World, host: usize) {
+fn hurry_history(world: &mut World, host: usize, at: HybridTime) {
     let history = world.hosts[host].process.as_mut().and_then(|process| process.history.as_mut());
-    history.into_iter().for_each(|history| history.exchange.reset_backoff());
+    history.into_iter().for_each(|history| history.exchange.on_incomplete_read(at));
 }
 
 /// A time becomes final without the members that have expired or were evicted. If one returns with a clock that is
@@ -177,7 +177,7 @@ pub(super) fn ask_past_at_end(simulation: &mut Simulation) {
             simulation.driver.world.now_us + FETCH_US,
             TICK_US / 2,
             |driver| !could_know_more(&driver.world, host, at),
-            |driver| hurry_history(&mut driver.world, host),
+            |driver| hurry_history(&mut driver.world, host, at),
         ) {
             simulation.driver.world.record_verdict(
                 host,

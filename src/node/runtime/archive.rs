@@ -50,7 +50,7 @@ pub(crate) enum HistoryThreadRequest {
         message: Vec<u8>,
     },
     /// Fetch missing ops now. The sender is dropped when the peers have nothing more.
-    Fetch(oneshot::Sender<()>),
+    Fetch(HybridTime, oneshot::Sender<()>),
     Query(Selection, HybridTime, oneshot::Sender<Result<Box<ArchiveView>, ArchiveError>>),
     /// A catch-up has left a gap in the history. Fetch the missing ops soon, because their writer may be gone in a
     /// second.
@@ -233,8 +233,8 @@ impl HistoryThread {
                 Ok(HistoryThreadRequest::Message { peer, message }) => {
                     exchange.handle_message(archive, peer, &message, &now)
                 }
-                Ok(HistoryThreadRequest::Fetch(reader)) => {
-                    exchange.reset_backoff();
+                Ok(HistoryThreadRequest::Fetch(at, reader)) => {
+                    exchange.on_incomplete_read(at);
                     readers.push(reader);
                 }
                 Ok(HistoryThreadRequest::Query(selection, from, answer)) => {

@@ -159,6 +159,8 @@ pub struct HistoryExchange {
     requested_ops: OpRanges,
     /// See [`DOUBLINGS_MAX`].
     backoff_doublings: u32,
+    /// The last time that a reader has found incomplete.
+    wanted_at: Option<HybridTime>,
     /// The peers at the start of the last round. A peer that has lost its link or has not answered is removed.
     known_peers: Vec<NodeId>,
     pause_ms: u64,
@@ -197,9 +199,11 @@ impl HistoryExchange {
         fits
     }
 
-    /// Ends a long pause between rounds. Call this if a reader finds the history incomplete.
-    pub fn reset_backoff(&mut self) {
+    /// Call this if a reader finds the history incomplete at this time. It ends a long pause between rounds, and lets
+    /// the node fetch a base for that time, however near its own bases are.
+    pub fn on_incomplete_read(&mut self, at: HybridTime) {
         self.backoff_doublings = 0;
+        self.wanted_at = Some(at);
     }
 
     /// Asks these peers which ops of the node `own` they have, which also wakes them to fetch the rest. Repeat the call
@@ -264,7 +268,7 @@ impl HistoryExchange {
         let linked = BTreeSet::from_iter(&now.peers);
         self.known_peers.retain(|peer| linked.contains(peer));
         if self.known_peers.len() < now.peers.len() {
-            self.reset_backoff();
+            self.backoff_doublings = 0;
         }
         let has_paused = self
             .round_started_ms
@@ -392,7 +396,9 @@ impl HistoryExchange {
                 let asked = asked.difference(&view.kept);
                 let takes_all = view.retains_beginning() || view.is_inexact() && kept.covers(&asked);
                 let missing = if takes_all { asked } else { view.gaps_of_bases() };
-                match bases.into_iter().find(|base| view.needs_base(base)) {
+                // For a reader, the latest base before its time needs the fewest ops.
+                let for_reader = || bases.iter().rfind(|base| view.needs_base(base, self.wanted_at));
+                match bases.iter().find(|base| view.needs_base(base, None)).or_else(for_reader).cloned() {
                     _ if missing.is_empty() && !view.is_inexact() => {}
                     _ if missing.overlaps(&kept) => {
                         self.send_request(peer, ArchiveRequest::Ops(missing.intersection(&kept)), now)
@@ -408,7 +414,7 @@ impl HistoryExchange {
                     (ArchiveRequest::Ops(asked), SegmentKind::Ops) => {
                         !summary.covered.is_empty() && asked.covers(&summary.covered)
                     }
-                    (_, kind) => kind == SegmentKind::Base && view.needs_base(summary),
+                    (_, kind) => kind == SegmentKind::Base && view.needs_base(summary, self.wanted_at),
                 };
                 if !is_wanted {
                     // This is no damage: both archives can change between a request and its reply.
@@ -471,11 +477,12 @@ impl ArchiveView {
     }
 
     /// True if a peer's base helps: without it, every read at the time of the base lacks ops that the base covers.
-    fn needs_base(&self, base: &SegmentSummary) -> bool {
+    fn needs_base(&self, base: &SegmentSummary, wanted_at: Option<HybridTime>) -> bool {
+        let is_wanted = |at| base.exact_from <= at && self.complete_from().is_none_or(|from| from > at);
         let mut own = self.start_points().filter(|own| exact_from(*own) <= base.exact_from);
         let lacked = base.covered.difference(&self.kept);
         base.at >= self.retained_from()
-            && !self.has_base_near(base.at)
+            && (!self.has_base_near(base.at) || wanted_at.is_some_and(is_wanted))
             && self.live_part_of(&base.covered).covers(&base.covered)
             && own.all(|own| !self.base_contains(own, &lacked))
     }

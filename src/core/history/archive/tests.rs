@@ -262,7 +262,7 @@ fn a_gap_that_stays_open_costs_ever_fewer_requests_until_a_reader_asks() {
     let mut server = HistoryExchange::new(320, 0);
     let mut round = |number: u64, has_reader: bool| {
         if has_reader {
-            exchange.reset_backoff();
+            exchange.on_incomplete_read(HybridTime(0));
         }
         let now = ArchiveContext { peers: peers.clone(), ..host.now(320 * number) };
         let mut asked = Vec::new();
