@@ -386,7 +386,7 @@ fn proposers_that_prepare_ahead_decide_one_history_in_random_runs() {
 
 #[test]
 fn a_sole_voter_may_skip_the_sync_of_a_promise_only_for_its_own_proposer() {
-    let model = |syncs| Consensus { attempts: [2, 2], syncs, ..Consensus::correct(1, 2) };
+    let model = |syncs| Consensus { attempts: [3, 2], syncs, ..Consensus::correct(1, 2) };
     model(Syncs::ButOwnPromises).checker().spawn_dfs().join().assert_properties();
     model(Syncs::ButRemotePromises).checker().spawn_bfs().join().assert_any_discovery("one history");
 }

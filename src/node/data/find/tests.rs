@@ -198,7 +198,7 @@ async fn an_index_has_each_earlier_write() {
             write(&node, vec![put(&format!("c/{moved:04}"), json!({"host": "new"}))]).await;
             moved += 1;
         }
-        let Found { explanation, .. } = first_page(&node, &"host == 'new' && id == ''".into()).await;
+        let Found { explanation, .. } = first_page(&node, &"host == 'new' && id.endsWith('x')".into()).await;
         assert_eq!((explanation.examined, explanation.reason), (moved, None));
     }
 }
