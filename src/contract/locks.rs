@@ -1,4 +1,8 @@
 //! `/v1/locks` and `/v1/voters`: decisions of a quorum.
+//!
+//! # Known limits
+//!
+//! - The requests that mirror the HTTP API, and the `token` of a `Decision`, take fencing tokens as plain numbers.
 
 use std::collections::BTreeMap;
 use std::fmt;

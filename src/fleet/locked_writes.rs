@@ -13,6 +13,13 @@
 //!
 //! The upkeep deletes the fences from time to time, and counts these clean-ups. A fence is valid only until the next
 //! one, because that may have deleted the fence of a later holder. No clock takes part.
+//!
+//! # Known limits
+//!
+//! - A write can be under at most 32 locks. One with an unknown outcome may turn up later as a concurrent write, and
+//!   win the merge. A recovery of the majority, a restore and a discard can lose confirmed ones.
+//! - A mark names the writes of the earlier holders, and not those of its own. A holder that writes through one client,
+//!   and reads through another one at another node, can miss its write.
 
 use std::time::Duration;
 

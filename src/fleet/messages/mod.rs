@@ -20,6 +20,10 @@
 //! | `sending` | plans a send, and makes room in a full mailbox |
 //! | `reading` | reads an inbox, and plans an acknowledgement |
 //! | `position` | what a receiver has acknowledged |
+//!
+//! # Known limits
+//!
+//! - At a node that lags, a reader of all messages of a task can get a dropped message after a later one.
 
 mod layout;
 mod message;

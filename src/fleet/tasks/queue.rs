@@ -1,5 +1,13 @@
 //! Hands out the tasks of a queue. Of those that [fit](super::fit) the worker, higher priorities come first, then older
 //! tasks.
+//!
+//! # Known limits
+//!
+//! - A node that has no quorum, and whose clock is behind, can create a task that counts as finished. For that, the
+//!   task must reuse the id of one that was deleted at a later time than this clock shows, and whose tombstone is gone.
+//! - Each claim of a blocked task by its id reads the prerequisite from the voters, in turns with the prerequisite's
+//!   own worker. If ten programs keep trying at a node whose round trips take 300 ms, that worker can lose a lease of
+//!   one second again and again. The workers of a queue do not try blocked tasks.
 
 use std::collections::BTreeSet;
 use std::future::pending;

@@ -4,6 +4,10 @@
 //! A backup is older than the running cluster. So VMs, tasks and locks that are in use stay unchanged, and fields of
 //! the type `quorum` change only by a new decision of the voters. The result names every field that differs from the
 //! backup.
+//!
+//! # Known limits
+//!
+//! - An import of a million documents can delay other requests by about 20 ms.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -2,6 +2,11 @@
 //!
 //! A watch normally reads each document as it is at that moment, so its reader can have half of a transaction. Before
 //! a mark, the watch therefore copies all documents that it still has to send from one snapshot, and sends these.
+//!
+//! # Known limits
+//!
+//! - The copies of all watches can take 256 MiB together. A watch that needs more delays its `synced`, also the first
+//!   one, until it has caught up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

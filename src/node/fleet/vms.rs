@@ -1,4 +1,9 @@
 //! The Rust API for virtual machines. A quorum decides which host runs a VM. See [`folkmoot_fleet::vms`].
+//!
+//! # Known limits
+//!
+//! - During the join of a large catch-up, the stop report of a VM frees the VM at once, but is answered only when the
+//!   join is on the disk.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

@@ -6,6 +6,11 @@
 //! ```
 //!
 //! The log is inside the store's directory, so a quarantine moves both in one step.
+//!
+//! # Known limits
+//!
+//! - A node that commits more than 100 times a second can miss that somebody copies an older version of its log file
+//!   over the current one. If it crashes before its next flush, it finds the damage only at its start.
 
 use std::fs::{self, File};
 use std::io;

@@ -23,6 +23,13 @@
 //! fold     the kind `bytes` u8 | first mark u64 | last mark u64 | witness: writer u64, version u64 | amount…
 //! amount   a hash of the copies of an assignment u64 | what the shares add to it i128
 //! ```
+//!
+//! # Known limits
+//!
+//! - The fold does not wait for evicted members, or for a copy of a member's disk. If a folded start is still running,
+//!   it refuses increments.
+//! - An increment beside the removal of its counter can bring back earlier ones if its node loses it in a crash, and
+//!   the only other copy is on a member that is away, or on a backup of a disk.
 
 use std::collections::BTreeMap;
 

@@ -5,6 +5,15 @@
 //!
 //! Other members that are off do not count, although one of them could have a copy. In a large cluster, some member is
 //! always off, so the session would never continue.
+//!
+//! # Known limits
+//!
+//! - If the only permanent member starts from a restored disk and reaches no ephemeral member for 10 s, it answers
+//!   requests with a session token although it may lack their writes. So does a node that is cut off and starts from a
+//!   disk that was copied during its last run, but only for the sessions that it has served last.
+//! - If a session has lost writes of a start that no reachable member has heard of, it waits for every permanent member
+//!   that is off, for up to an hour. In a large cluster, only a node that reaches a voter can tell that writes are
+//!   lost.
 
 use super::inquiry::can_answer;
 use super::{SessionToken, Sessions};

@@ -13,6 +13,13 @@
 //! | [`reconcile`], [`join`](super::state::join), [`iblt`] | find the differences between two states |
 //! | [`unsent`] | a catch-up from the old store of a forgotten host |
 //! | [`check`] | detect and repair states that differ although their clocks are equal |
+//!
+//! # Known limits
+//!
+//! - A repair of a divergence is applied in one step, so a large one holds up its node.
+//! - If a host's own link is slow, it can fetch the causes of a write from one member while another still sends them.
+//!   An import then takes up to twice as long to reach it.
+//! - While a member is off, each new link to a voter carries about 55 bytes for every start since.
 
 pub(crate) mod check;
 pub(crate) mod flow_control;

@@ -1,6 +1,11 @@
 //! The background maintenance of the archive of past ops, which keeps it small and fast. It merges small segments
 //! (files of ops), writes *bases* (snapshots from which reads can start), and deletes the history that is beyond the
 //! retention.
+//!
+//! # Known limits
+//!
+//! - If no peer has the history that a catch-up has skipped, a snapshot closes the gap. After a second gap, the next
+//!   snapshot waits about 8 minutes for each MB of its size, up to an hour.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
