@@ -32,6 +32,7 @@ pub mod evolution;
 pub(crate) mod excerpt;
 pub mod expiry;
 mod field;
+pub mod field_path;
 pub(crate) mod folding;
 mod infer;
 pub mod json;

@@ -544,7 +544,7 @@ fn bounded_index<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Strin
         if names[..at].contains(name) {
             return Err(de::Error::custom(format!("`index` names `{name}` twice: name it once")));
         }
-        if name.split('.').any(str::is_empty) {
+        if !name.contains('[') && name.split('.').any(str::is_empty) {
             return Err(de::Error::custom(format!("`index` has `{name}`: write a name before and after each dot")));
         }
     }

@@ -204,7 +204,7 @@ impl SecondaryIndexes {
             Some(at) => old.swap_remove(at),
             None => FieldIndex { path, index: SecondaryIndex::default() },
         };
-        let indexes: Vec<FieldIndex> = names.into_iter().map(FieldPath::parse).map(keep_or_create).collect();
+        let indexes: Vec<FieldIndex> = names.into_iter().map(FieldPath::of_schema).map(keep_or_create).collect();
         self.dropped.extend(old.into_iter().map(|old| DroppedIndex(Box::new(old.index.drop_incrementally()))));
         if !indexes.is_empty() {
             let prefix = format!("{collection}/");
@@ -402,7 +402,7 @@ mod tests {
             let mut indexes = SecondaryIndexes::default();
             (0..40).for_each(|n| node.put(&format!("c/{n}"), json!({ "x": list })));
             let index = ["x.a", "x.b"]
-                .map(|name| FieldIndex { path: FieldPath::parse(name), index: SecondaryIndex::default() });
+                .map(|name| FieldIndex { path: FieldPath::of_schema(name), index: SecondaryIndex::default() });
             let prefix = "c/".to_owned();
             let built_to = Some("".into());
             node.state.read_changes(&mut indexes.position);

@@ -166,7 +166,7 @@ impl Condition {
         match self {
             Self::And(both) => both.iter().filter_map(Self::ids).min_by_key(BTreeSet::len),
             Self::Or(both) => Some(both[0].ids()?.into_iter().chain(both[1].ids()?).collect()),
-            Self::OneOf(path, literals) if path.0.is_empty() => {
+            Self::OneOf(path, literals) if path.field().is_none() => {
                 Some(literals.iter().filter_map(Json::as_str).collect())
             }
             _ => None,
@@ -189,7 +189,7 @@ impl Condition {
 }
 
 fn contains(path: &FieldPath, wanted: &str, document: &dyn FieldSource) -> Result<bool, UndecidedReason> {
-    if let [field] = &path.0[..] {
+    if let (Some(field), []) = (path.field(), path.steps()) {
         match document.key(field, wanted) {
             KeyLookup::Found(_) => return Ok(true),
             KeyLookup::Missing => return Ok(false),

@@ -13,6 +13,7 @@ use super::read_once::ReadOnce;
 use super::{FieldMention, FieldPath, FieldSource, KeyRanges, QueryError, SortKey, TypeCheck, hints};
 use crate::conflict::expression::{ExpressionError, parse_untrusted};
 use crate::conflict::variables::StepBudget;
+use crate::document::field_path::Step;
 use crate::document::settings::EXPRESSION_BYTES_MAX;
 
 /// The maximum length of a filter. It is enough for a list of 400 UUIDs.
@@ -84,7 +85,11 @@ impl Filter {
         Ok(Self {
             text: text.to_owned(),
             condition: compile(text, &tree, &names.paths),
-            keys: names.paths.iter().filter_map(|path| path.0.first_chunk().cloned()).collect(),
+            keys: names
+                .paths
+                .iter()
+                .filter_map(|path| Some([path.field()?, path.first_key()?].map(str::to_owned)))
+                .collect(),
             keeps_values: names.reads > fields.len() + REREADS_MAX,
             fields,
             mentions: names.mentions,
@@ -149,11 +154,6 @@ impl Filter {
     pub fn type_check(&self) -> TypeCheck<'_> {
         TypeCheck::of(&self.condition)
     }
-
-    /// The path, if the filter consists of nothing else.
-    pub(super) fn into_path(self) -> Option<FieldPath> {
-        if let Condition::IsTrue(path) = self.condition { Some(path) } else { None }
-    }
 }
 
 /// Translates the parser's message, which lists the tokens of its grammar.
@@ -197,9 +197,9 @@ struct PathRewriter<'t> {
 
 impl PathRewriter<'_> {
     fn replace(&mut self, node: &mut IdedExpr) -> Result<(), QueryError> {
-        if let Some((root, names)) = segments(node).filter(|(_, names)| !self.loop_variables.contains(&names[0])) {
+        if let Some((root, name, steps)) = segments(node).filter(|(_, name, _)| !self.loop_variables.contains(name)) {
             let is_has = matches!(&node.expr, Expr::Select(select) if select.test);
-            let path = self.path(root, names)?;
+            let path = self.path(root, name, steps)?;
             self.reads += 1;
             let known = self.paths.iter().position(|known| *known == path);
             let value = variable(known.unwrap_or(self.paths.len()));
@@ -232,18 +232,19 @@ impl PathRewriter<'_> {
     }
 
     /// `root` is the id of the syntax node that has the first name.
-    fn path(&mut self, root: u64, mut names: Vec<String>) -> Result<FieldPath, QueryError> {
+    fn path(&mut self, root: u64, name: String, steps: Vec<Step>) -> Result<FieldPath, QueryError> {
         let offset = self.offset(root);
-        match (names[0].as_str(), names.len()) {
-            ("id", 1) => names.clear(),
-            ("id", _) => {
-                return Err(QueryError::at(self.text, offset, "the id has no members: write doc.id for a field"));
+        match name.as_str() {
+            "id" if steps.is_empty() => Ok(FieldPath::default()),
+            "id" => Err(QueryError::at(self.text, offset, "the id has no members: write doc.id for a field")),
+            "doc" => FieldPath::of_steps(steps)
+                .ok_or_else(|| QueryError::at(self.text, offset, "`doc` needs a field: write doc[\"name\"]")),
+            _ => {
+                let path = FieldPath { field: Some(name), steps };
+                self.mentions.extend(FieldMention::of(&path, offset));
+                Ok(path)
             }
-            ("doc", 1) => return Err(QueryError::at(self.text, offset, "`doc` needs a field: write doc[\"name\"]")),
-            ("doc", _) => drop(names.remove(0)),
-            (field, _) => self.mentions.push(FieldMention { field: field.to_owned(), offset }),
         }
-        Ok(FieldPath(names))
     }
 
     fn offset(&self, id: u64) -> usize {
@@ -251,25 +252,27 @@ impl PathRewriter<'_> {
     }
 }
 
-/// The names in `a.b["c"]`, and the id of the syntax node `a`. `None` for any other expression.
-fn segments(mut node: &IdedExpr) -> Option<(u64, Vec<String>)> {
-    let mut names = Vec::new();
+/// For `a.b["c"][0]`, the id and the name of the syntax node `a`, and the steps after it. `None` for any other
+/// expression.
+fn segments(mut node: &IdedExpr) -> Option<(u64, String, Vec<Step>)> {
+    let mut steps = Vec::new();
     loop {
         match &node.expr {
             Expr::Ident(name) => {
-                names.push(name.clone());
-                names.reverse();
-                return Some((node.id, names));
+                steps.reverse();
+                return Some((node.id, name.clone(), steps));
             }
-            Expr::Select(SelectExpr { operand, field, test }) if !test || names.is_empty() => {
-                names.push(field.clone());
+            Expr::Select(SelectExpr { operand, field, test }) if !test || steps.is_empty() => {
+                steps.push(Step::Key(field.clone()));
                 node = operand;
             }
             Expr::Call(call) if call.func_name == operators::INDEX => {
-                let [operand, IdedExpr { expr: Expr::Literal(LiteralValue::String(key)), .. }] = &call.args[..] else {
-                    return None;
-                };
-                names.push(key.inner().to_owned());
+                let [operand, IdedExpr { expr: Expr::Literal(literal), .. }] = &call.args[..] else { return None };
+                steps.push(match literal {
+                    LiteralValue::String(key) => Step::Key(key.inner().to_owned()),
+                    LiteralValue::Int(index) => Step::Index(usize::try_from(*index.inner()).ok()?),
+                    _ => return None,
+                });
                 node = operand;
             }
             _ => return None,

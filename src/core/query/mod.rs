@@ -25,6 +25,8 @@ pub use error::QueryError;
 pub use filter::{FILTER_BYTES_MAX, Filter};
 pub use index::SecondaryIndex;
 pub use key::{KEY_TEXT_BYTES_MAX, KeyRanges, SortKey};
-pub use path::{COLUMNS_BYTES_MAX, Column, FieldMention, FieldPath, FieldSource, shorthands};
+pub use path::{COLUMNS_BYTES_MAX, Column, FieldMention, FieldSource, shorthands};
 pub use reader::{FieldReader, FieldReaderContext, ResolveFn};
 pub use types::TypeCheck;
+
+pub use crate::document::field_path::FieldPath;

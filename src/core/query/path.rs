@@ -1,11 +1,11 @@
-//! How a query names a value in a document: the id, a field, or a member of a field such as `labels.env`.
+//! How a query reads the value at a [`FieldPath`], and how it lists such paths.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use serde_json::{Map, Value as Json};
 
-use super::{Filter, QueryError, hints};
+use super::{QueryError, hints};
+use crate::document::field_path::{FieldPath, Step};
 use crate::document::{KeyLookup, NamedParts};
 
 /// The maximum length of a list of columns. An answer repeats the selected names for each document.
@@ -63,63 +63,36 @@ pub fn shorthands(collection: &str) -> &'static [(&'static str, &'static str)] {
     if collection == "vms" { &[("cpus", "size"), ("memory_mb", "size")] } else { &[] }
 }
 
-/// The name of a field, followed by the keys of members inside it. The empty path is the id of the document.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FieldPath(pub(super) Vec<String>);
-
 impl FieldPath {
-    /// Parses the name of a field or a member: `labels.env`, `labels["a.b"]` or `doc.host`. Any other text is split at
-    /// its dots.
-    pub fn parse(name: &str) -> Self {
-        let is_expression = name.contains('[') || name.starts_with("doc.");
-        let parsed = is_expression.then(|| Filter::parse(name).ok()?.into_path()).flatten();
-        parsed.unwrap_or_else(|| Self(name.split('.').map(str::to_owned).collect()))
-    }
-
-    /// `None` for the id.
-    pub fn field(&self) -> Option<&str> {
-        self.0.first().map(String::as_str)
-    }
-
-    /// True if both paths name the same value, or if one value is inside the other.
-    pub fn overlaps(&self, other: &Self) -> bool {
-        self.field() == other.field() && self.0.iter().zip(&other.0).all(|(a, b)| a == b)
-    }
-
     /// The field that has the value, if this path starts with one of the [`shorthands`].
     pub fn shorthand_field(&self, collection: &str) -> Option<&'static str> {
         shorthands(collection).iter().find(|(name, _)| self.field() == Some(*name)).map(|(_, container)| *container)
     }
 
-    /// The value in a document. A missing field or member is null.
+    /// The value in a document. A missing field, member or element is null.
     pub fn read<'a>(&self, document: &'a dyn FieldSource) -> Cow<'a, Json> {
-        let Some((field, keys)) = self.0.split_first() else { return Cow::Owned(document.id().into()) };
-        let member = |value: Cow<'a, Json>, key: &String| match value {
-            Cow::Borrowed(value) => value.get(key).map(Cow::Borrowed),
-            Cow::Owned(mut value) => value.get_mut(key).map(|member| Cow::Owned(member.take())),
+        let Some(field) = self.field() else { return Cow::Owned(document.id().into()) };
+        let enter = |value: Cow<'a, Json>, step: &Step| match value {
+            Cow::Borrowed(value) => step.get(value).map(Cow::Borrowed),
+            Cow::Owned(value) => step.take(value).map(Cow::Owned),
         };
-        let contained = || member(document.field(self.shorthand_field(document.collection())?)?, field);
-        let (value, keys) = match keys.first().map_or(KeyLookup::Unknown, |key| document.key(field, key)) {
-            KeyLookup::Found(value) => (Some(value), &keys[1..]),
-            KeyLookup::Missing => (None, keys),
-            KeyLookup::Unknown => (document.field(field).or_else(contained), keys),
+        let contained =
+            || enter(document.field(self.shorthand_field(document.collection())?)?, &Step::Key(field.into()));
+        let (value, steps) = match self.first_key().map_or(KeyLookup::Unknown, |key| document.key(field, key)) {
+            KeyLookup::Found(value) => (Some(value), &self.steps[1..]),
+            KeyLookup::Missing => (None, self.steps()),
+            KeyLookup::Unknown => (document.field(field).or_else(contained), self.steps()),
         };
-        value.and_then(|value| keys.iter().try_fold(value, member)).unwrap_or(Cow::Owned(Json::Null))
+        value.and_then(|value| steps.iter().try_fold(value, enter)).unwrap_or(Cow::Owned(Json::Null))
     }
 
     /// Adds the parts of a document that [`FieldPath::read`] needs.
     pub fn add_to(&self, parts: &mut NamedParts, collection: &str) {
         let Some(field) = self.field() else { return };
-        parts.add(field, self.0.get(1).map(String::as_str));
+        parts.add(field, self.first_key());
         if let Some(container) = self.shorthand_field(collection) {
             parts.add(container, Some(field));
         }
-    }
-}
-
-impl fmt::Display for FieldPath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.is_empty() { f.write_str("id") } else { f.write_str(&self.0.join(".")) }
     }
 }
 
@@ -130,10 +103,17 @@ impl fmt::Display for FieldPath {
 pub struct FieldMention {
     /// The name of the field.
     pub field: String,
+    /// The whole path, which starts with the field.
+    pub path: FieldPath,
     pub(super) offset: usize,
 }
 
 impl FieldMention {
+    /// `None` for the id.
+    pub(super) fn of(path: &FieldPath, offset: usize) -> Option<Self> {
+        Some(Self { field: path.field()?.to_owned(), path: path.clone(), offset })
+    }
+
     /// The error for a field that does not exist. `text` is the query that contains the mention.
     pub fn unknown_field_error(&self, text: &str) -> QueryError {
         let field = &self.field;
@@ -185,21 +165,15 @@ impl Column {
         Ok(columns)
     }
 
-    fn parse(item: &str, offset: usize) -> Result<Self, &'static str> {
+    fn parse(item: &str, offset: usize) -> Result<Self, String> {
         let name = item.strip_prefix('-').unwrap_or(item);
-        let (path, mention) = if name == "id" {
-            (FieldPath::default(), None)
-        } else if name.starts_with("doc.") || name.starts_with("doc[") {
-            let path = Filter::parse(name).ok().and_then(Filter::into_path);
-            (path.ok_or("this is not the name of a field: write it like doc[\"name\"]")?, None)
-        } else if name.split('.').any(str::is_empty) {
-            return Err("the name of a field is missing: write a list like host,memory_mb");
-        } else {
-            let path = FieldPath::parse(name);
-            let offset = offset + item.len() - name.len();
-            let mention = path.field().map(|field| FieldMention { field: field.to_owned(), offset });
-            (path, mention)
+        let path = match name {
+            "" => return Err("the name of a field is missing: write a list like host,memory_mb".to_owned()),
+            "id" => FieldPath::default(),
+            _ => FieldPath::parse(name).map_err(|error| error.to_string())?,
         };
+        let is_bare = !name.starts_with("doc.") && !name.starts_with("doc[");
+        let mention = FieldMention::of(&path, offset + item.len() - name.len()).filter(|_| is_bare);
         Ok(Self { name: name.to_owned(), path, descending: name.len() < item.len(), mention })
     }
 }

@@ -136,11 +136,14 @@ fn a_comparison_is_a_mistake_if_its_field_only_has_other_types() {
 #[test]
 fn a_list_of_columns_has_directions_and_any_names() {
     let columns = Column::parse_list("-a-b, labels.env,id,doc['x,y']").unwrap();
-    let paths: Vec<_> = columns.iter().map(|column| (column.path.0.join("|"), column.descending)).collect();
-    assert_eq!(paths, [("a-b".into(), true), ("labels|env".into(), false), ("".into(), false), ("x,y".into(), false)]);
+    let paths: Vec<_> = columns.iter().map(|column| (column.path.to_string(), column.descending)).collect();
+    assert_eq!(
+        paths,
+        [("a-b", true), ("labels.env", false), ("id", false), ("doc[\"x,y\"]", false)].map(|(a, b)| (a.into(), b))
+    );
     assert_eq!(Column::parse_list("a,,b").unwrap_err().column, 3);
     let member = Column::parse_list("labels['a.b/c']").unwrap().remove(0);
-    assert_eq!((member.path.0.join("|"), member.mention.unwrap().field), ("labels|a.b/c".into(), "labels".into()));
+    assert_eq!((member.path.to_string(), member.mention.unwrap().field), ("labels[\"a.b/c\"]".into(), "labels".into()));
 }
 
 #[test]
@@ -251,7 +254,7 @@ proptest! {
     ) {
         let native = Filter::parse(&text).unwrap();
         let cel = Filter::parse_with(&text, Condition::interpreted).unwrap();
-        let path = FieldPath::parse("a");
+        let path = FieldPath::parse("a").unwrap();
         for fields in documents.into_iter().map(Map::from_iter) {
             let document = ("a", &fields);
             let result = cel.test(&document).ok();
@@ -285,7 +288,7 @@ proptest! {
             index.set(document * 9, value.map(|value| SortKey::of(&json!(value))));
             model.insert(document * 9, value);
         }
-        let ranges = Filter::parse("a > 1 && a <= 3 || a in [5, 3]").unwrap().ranges(&FieldPath::parse("a")).unwrap();
+        let ranges = Filter::parse("a > 1 && a <= 3 || a in [5, 3]").unwrap().ranges(&FieldPath::parse("a").unwrap()).unwrap();
         let mut found = index.lookup(&ranges, 20).unwrap();
         found.sort_unstable();
         let expected = model.iter().filter(|(_, value)| matches!(value, Some(2 | 3 | 5))).map(|(document, _)| *document);

@@ -7,6 +7,7 @@ use serde_json::Value as Json;
 use super::condition::{Condition, type_of};
 use super::{FieldPath, FieldSource};
 use crate::document::KeyLookup;
+use crate::document::field_path::Step;
 
 /// Finds the comparisons in a filter that can never be true, because the field has another type than the literal. It
 /// looks at a sample of documents, and suspects each comparison until a document has the right type for it.
@@ -86,11 +87,11 @@ impl Comparison<'_> {
 
     /// Describes a path that asks a list or a string for a member, such as `tags.length`.
     fn no_object(&self, document: &dyn FieldSource) -> Option<String> {
-        let (member, parent) = self.path.0.split_last().filter(|(_, parent)| !parent.is_empty())?;
-        if matches!(parent, [field] if document.key(field, member) != KeyLookup::Unknown) {
+        let (Step::Key(member), outer) = self.path.steps().split_last()? else { return None };
+        if outer.is_empty() && document.key(self.path.field()?, member) != KeyLookup::Unknown {
             return None;
         }
-        let parent = FieldPath(parent.to_vec());
+        let parent = FieldPath { field: self.path.field.clone(), steps: outer.to_vec() };
         let value = parent.read(document);
         (value.is_array() || value.is_string()).then(|| {
             format!("`{parent}` is {}, so it has no member `{member}`: write size(…) for its length", type_of(&value))
