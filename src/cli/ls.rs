@@ -21,6 +21,7 @@ Examples:
   folkmoot ls vms --where 'power_state == \"running\" && memory_mb > 1024'
   folkmoot ls vms --sort -memory_mb --select host,memory_mb --limit 10
   folkmoot ls vms --count-by host
+  folkmoot ls vms --count-by host --sum memory_mb  # prints the host, the count and the sum
   folkmoot ls vms --where 'host in [\"ash\", \"elm\"] || id.startsWith(\"web\")'
   folkmoot ls vms --at yesterday
   folkmoot ls tasks/run-7/ --limit 20
@@ -49,6 +50,9 @@ pub struct LsArgs {
     /// Count the documents for each value of this field. Prints the largest count first
     #[arg(long, value_name = "FIELD", requires = "documents", conflicts_with_all = ["sort", "select", "after"])]
     count_by: Option<String>,
+    /// Add up the numbers in this field: for each line of --count-by, or else for all documents
+    #[arg(long, value_name = "FIELD", requires = "documents", conflicts_with_all = ["sort", "select", "after"])]
+    sum: Option<String>,
     /// Also print on stderr which indexes the node used, and how many documents it read
     #[arg(long, requires = "documents")]
     explain: bool,
@@ -66,7 +70,7 @@ pub struct LsArgs {
 }
 
 pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
-    let LsArgs { documents, filter, sort, select, count_by, explain, limit, after, at, api } = args;
+    let LsArgs { documents, filter, sort, select, count_by, sum, explain, limit, after, at, api } = args;
     let client = api.client()?;
     let Some(selected) = documents else {
         let mut table = Table::new(["COLLECTION", "DOCUMENTS"]).if_empty("no documents");
@@ -76,13 +80,15 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
         return output.table(table);
     };
     let (collection, start) = selected.in_one_collection("ls")?;
-    if count_by.is_some() && selected.is_pattern() {
-        return Err(Error::Usage(format!("--count-by {}", selection::NEEDS_FINAL_STAR)));
+    let is_grouped = count_by.is_some();
+    if (is_grouped || sum.is_some()) && selected.is_pattern() {
+        let flag = if is_grouped { "--count-by" } else { "--sum" };
+        return Err(Error::Usage(format!("{flag} {}", selection::NEEDS_FINAL_STAR)));
     }
     let is_searched = filter.is_some();
     let filter = selected.narrow(filter);
     let start = Some(start.to_owned()).filter(|start| !start.is_empty());
-    let search = Search { filter, sort, select, count_by, explain };
+    let search = Search { filter, sort, select, count_by, sum, explain };
     let mut is_empty = after.is_none() && limit != Some(0);
     let mut pages = client.documents().list(collection, start).search(search).after(after).at(at);
     let mut warnings = Warnings::new(output);
@@ -95,9 +101,13 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
         documents.truncate(left as usize);
         pages.coverage().into_iter().for_each(|coverage| warnings.say(coverage));
         add(&mut all, pages.findings());
-        is_empty &= documents.is_empty() && pages.findings().groups.iter().flatten().next().is_none();
+        is_empty &= documents.is_empty() && pages.findings().groups.iter().flatten().all(|group| group.count == 0);
         for group in pages.findings().groups.iter().flatten().take(left as usize) {
-            output.either(group, || format!("{}\t{}", label(&group.value), group.count))?;
+            output.either(group, || match &group.sum {
+                None => format!("{}\t{}", label(&group.value), group.count),
+                Some(sum) if is_grouped => format!("{}\t{}\t{sum}", label(&group.value), group.count),
+                Some(sum) => sum.to_string(),
+            })?;
         }
         for document in documents {
             left = left.saturating_sub(1);

@@ -220,7 +220,9 @@ impl Pages {
     async fn page(&self, client: &Client, wanted: u64) -> Result<Listing, Error> {
         let mut parameters = json!(self.search);
         // A count has only one page, which has all groups.
-        parameters["limit"] = json!(self.search.count_by.is_none().then(|| wanted.clamp(1, PAGE_LEN_MAX)));
+        parameters["limit"] = json!(
+            self.search.count_by.as_ref().or(self.search.sum.as_ref()).is_none().then(|| wanted.clamp(1, PAGE_LEN_MAX))
+        );
         for (name, value) in [("prefix", &self.prefix), ("after", &self.after), ("at", &self.at)] {
             parameters[name] = json!(value);
         }

@@ -185,8 +185,8 @@ impl Remote {
     }
 
     async fn page(&self, collection: &str, asked: &Query, after: Option<String>) -> Result<Listing, SessionError> {
-        let Query { prefix, filter, sort, select, count_by, at, limit } = asked.clone();
-        let mut parameters = json!(Search { filter, sort, select, count_by, explain: false });
+        let Query { prefix, filter, sort, select, count_by, sum, at, limit } = asked.clone();
+        let mut parameters = json!(Search { filter, sort, select, count_by, sum, explain: false });
         parameters["prefix"] = json!(Some(prefix).filter(|prefix| !prefix.is_empty()));
         parameters["at"] = json!(at);
         parameters["after"] = json!(after);
@@ -270,7 +270,7 @@ impl Backend for Remote {
         Box::pin(async move {
             let Listing { items, next, coverage, findings, .. } = self.page(collection, query, after).await?;
             let items = items.into_iter().map(|document| (document.id, document.fields)).collect();
-            Ok(SearchPage { items, next, groups: findings.groups, coverage })
+            Ok(SearchPage { items, next, groups: findings.groups, warning: findings.warning, coverage })
         })
     }
 

@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Number, Value};
 
 /// The parameters that turn a list request into a search.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -16,6 +16,8 @@ pub struct Search {
     pub select: Option<String>,
     /// Counts the matches for each value of this field.
     pub count_by: Option<String>,
+    /// Adds up the numbers at this path.
+    pub sum: Option<String>,
     /// Also reports how the search ran.
     pub explain: bool,
 }
@@ -23,11 +25,12 @@ pub struct Search {
 /// The parts of an answer that only a search has.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Findings {
-    /// Present if the request has `count_by`. The largest count comes first.
+    /// Present if the request has `count_by` or `sum`. The largest sum comes first, or else the largest count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<Vec<Group>>,
     /// Names a document that is left out because the filter failed for it, for example on a value of the wrong type.
-    /// It can also say that the query names fields of a collection without documents.
+    /// It can also say that the query names fields of a collection without documents, or a path at which no document
+    /// has a value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// Present if the request has `explain`.
@@ -43,6 +46,9 @@ pub struct Group {
     pub value: Value,
     /// The number of matches with this value.
     pub count: u64,
+    /// Present if the request has `sum`. A sum of integers is exact, if it fits into 64 bits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sum: Option<Number>,
 }
 
 /// Says how the node found one page.

@@ -74,6 +74,7 @@ pub trait Backend: Send + Sync {
             while found.len() < limit {
                 query.limit = Some(limit - found.len());
                 let page = self.search(collection, &query, after).await?;
+                page.log_warning(collection);
                 found.extend(page.items);
                 if let (Some(at), Some(coverage)) = (&mut query.at, page.coverage) {
                     coverage.pin(at);
@@ -148,8 +149,18 @@ pub struct SearchPage {
     pub next: Option<String>,
     /// The counts, if the query has `count_by`.
     pub groups: Option<Vec<Group>>,
+    /// Says what the node has left out, or what looks like a mistake in the query.
+    pub warning: Option<String>,
     /// Present if the query is about the past.
     pub coverage: Option<Coverage>,
+}
+
+impl SearchPage {
+    pub(crate) fn log_warning(&self, collection: &str) {
+        if let Some(warning) = &self.warning {
+            tracing::warn!(collection, "{warning}");
+        }
+    }
 }
 
 /// A change of one document.

@@ -9,6 +9,11 @@
 //! | `flatten` | looks behind `#[serde(flatten)]` |
 //! | `probe` | lists the errors of reading a document, for `flatten` |
 //! | `difference` | turns the change of a value into the patch of an `update` |
+//!
+//! # Known limits
+//!
+//! - The check for flattened enums misses an untagged one with a variant that is a map or accepts any fields, if the
+//!   enum sets `expecting`, or if the document also flattens a map or has a `flatten` inside a `flatten`.
 
 mod difference;
 mod flatten;
@@ -220,18 +225,22 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 
     /// Like [`Collection::list`], for the documents that match a query. Without a limit, it returns all of them.
+    /// If the node leaves out a document because the filter fails for it, it logs a warning with `tracing`.
     pub async fn find(&self, query: impl Into<Query>) -> Result<Vec<(String, Result<T, Error>)>, Error> {
         let query = query.into();
-        if query.count_by.is_some() {
+        if query.count_by.is_some() || query.sum.is_some() {
             return Err(Error::new(ErrorKind::Invalid, "`find` returns documents: count with `count_by` instead"));
         }
         Ok(self.backend.find(&self.name, query).await?.into_iter().map(decode_item).collect())
     }
 
-    /// Counts the documents of a query for each value of a field. The largest count comes first.
+    /// Counts the documents of a query for each value of a field. The largest count comes first. With [`Query::sum`],
+    /// each group has a sum too, and the largest sum comes first.
     pub async fn count_by(&self, field: &str, query: impl Into<Query>) -> Result<Vec<Group>, Error> {
         let query = Query { count_by: Some(field.to_owned()), ..query.into() };
-        Ok(self.backend.search(&self.name, &query, None).await?.groups.unwrap_or_default())
+        let page = self.backend.search(&self.name, &query, None).await?;
+        page.log_warning(&self.name);
+        Ok(page.groups.unwrap_or_default())
     }
 
     /// Streams all documents, then [`CollectionEvent::Synced`], and then each change. The stream skips nothing, even if

@@ -15,6 +15,8 @@ pub struct Query {
     pub select: Option<String>,
     /// Return the number of documents for each value of this field, instead of the documents.
     pub count_by: Option<String>,
+    /// Add up the numbers at this path: for each group of `count_by`, or else for all matches as one group.
+    pub sum: Option<String>,
     /// Search the state at this time: an ISO time, an age such as `-2h`, a checkpoint id, or the `dot` of a write. A
     /// search of the past uses no index.
     pub at: Option<String>,
@@ -31,6 +33,11 @@ impl Query {
     /// Sorts by these fields, such as `host,-memory_mb`.
     pub fn sort(self, fields: impl Into<String>) -> Self {
         Self { sort: Some(fields.into()), ..self }
+    }
+
+    /// Makes `count_by` also add up the numbers at this path.
+    pub fn sum(self, path: impl Into<String>) -> Self {
+        Self { sum: Some(path.into()), ..self }
     }
 
     /// Returns at most this many results.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use folkmoot_contract::Durability;
 use folkmoot_core::document::expiry::marks;
-use folkmoot_core::document::{Address, Edit};
+use folkmoot_core::document::{Address, Edit, Schema};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_core::query::Filter;
 use futures::StreamExt;
@@ -294,13 +294,14 @@ async fn watches_and_the_history_show_one_deletion_and_a_new_document_starts_emp
     declare(&node).await;
     put(&node, "c/a", json!({ "beat": 1, "owner": "ada" })).await;
     put(&node, "c/b", json!({ "beat": 1, "owner": "bob" })).await;
-    let changes = node.watch("c/", None).unwrap();
+    let mut changes = node.watch("c/", None).unwrap().map(|change| change.address.id().to_owned());
     expire(&node, &["c/a", "c/b"]);
+    assert_eq!(changes.by_ref().take(2).collect::<Vec<_>>().await, ["a", "b"]);
     put(&node, "c/b", json!({ "beat": 1 })).await;
+    assert_eq!(changes.next().await.unwrap(), "b");
     clean_up(&node).await;
     put(&node, "c/last", json!({})).await;
-    let ids: Vec<_> = changes.map(|change| change.address.id().to_owned()).take(4).collect().await;
-    assert_eq!(ids, ["a", "b", "b", "last"]);
+    assert_eq!(changes.next().await.unwrap(), "last");
     assert_eq!(fields(&node, "c/b"), Some(json!({ "beat": 1 })));
     let versions = node.history().versions(&address("c/a"), None, 10).await.unwrap().items;
     assert_eq!(Vec::from_iter(versions.iter().map(|it| json!(it.fields))), [Json::Null, json!({ "owner": "ada" })]);
@@ -555,4 +556,23 @@ async fn reports_stay_for_a_month_and_notes_for_a_year_or_while_their_conflict_i
     assert_eq!(are_old(&oak.data().inner.replica.read(), 0, 31), [true, false, false]);
     assert_eq!(are_old(&oak.data().inner.replica.read(), 999, 29), [false; 3], "the wall clock does not count");
     tokio::try_join!(oak.shutdown(), elm.shutdown()).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn searches_counts_and_watches_can_ask_whether_a_field_has_expired() {
+    let node = Node::builder().start().await.unwrap();
+    let schema = Schema::parse("[fields.beat]\ntype = 'lww'\nttl_ms = 1000").unwrap();
+    node.schemas().set("hosts", &schema).await.unwrap();
+    let hosts = node.collection::<serde_json::Value>("hosts").unwrap();
+    let mut events = node.watch_where("hosts", Filter::parse("expired").unwrap(), None).unwrap();
+    assert_eq!(events.next().await.unwrap().unwrap().1, FilterEvent::Synced { documents: 0 });
+
+    hosts.put("elm", &json!({ "beat": true })).await.unwrap();
+    let entered = events.next().await.unwrap().unwrap().1;
+    assert!(matches!(entered, FilterEvent::Enter { document, .. } if document.expired == ["beat"]));
+    assert_eq!(hosts.find("'beat' in expired_fields").await.unwrap().len(), 1);
+    assert_eq!(hosts.count_by("expired", Query::default()).await.unwrap()[0].value, true);
+
+    hosts.put("oak", &json!({ "has_never_beaten": true })).await.unwrap();
+    assert_eq!(Vec::from_iter(hosts.find("!expired").await.unwrap().into_iter().map(|(id, _)| id)), ["oak"]);
 }

@@ -133,7 +133,13 @@ impl Backend for Embedded {
             self.0.prepare_read(lock_marks()).await?;
             let found = self.0.find(collection, query, Paging { after, ..Paging::default() }).await?;
             let items = found.items.into_iter().map(|(id, resolved)| (id, resolved.view.fields)).collect();
-            Ok(SearchPage { items, next: found.next, groups: found.groups, coverage: found.coverage })
+            Ok(SearchPage {
+                items,
+                next: found.next,
+                groups: found.groups,
+                warning: found.warning,
+                coverage: found.coverage,
+            })
         })
     }
 

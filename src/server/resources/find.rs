@@ -31,6 +31,11 @@ static COUNT_BY: Parameter = Parameter::text(
     "Return `groups` instead of documents: the number of documents for each value of this field. Without `limit`, the \
      answer has all groups.",
 );
+static SUM: Parameter = Parameter::text(
+    "sum",
+    COLUMNS_BYTES_MAX,
+    "Return `groups` with the sum of the numbers at this path. Without `count_by`, all matches are one group.",
+);
 static DELIMITERS: Parameter = Parameter::text(
     "delimiters",
     16,
@@ -40,7 +45,7 @@ static DELIMITERS: Parameter = Parameter::text(
 pub(super) static EXPLAIN: Parameter =
     Parameter::flag("explain", "Say in `explain` which indexes were used. Needs access to the whole collection.");
 
-pub(crate) static PARAMETERS: [&Parameter; 6] = [&WHERE, &SORT, &SELECT, &COUNT_BY, &DELIMITERS, &EXPLAIN];
+pub(crate) static PARAMETERS: [&Parameter; 7] = [&WHERE, &SORT, &SELECT, &COUNT_BY, &SUM, &DELIMITERS, &EXPLAIN];
 pub(crate) const OF_SEARCHES: &[Kind] = &[Kind::BadQuery, Kind::CursorExpired, Kind::QueryTooLarge];
 
 /// Returns true if the request is more than a plain list.
@@ -71,7 +76,7 @@ pub(crate) async fn enter(req: &ApiRequest) -> HandlerResult<Permit> {
 
 fn query(req: &ApiRequest) -> HandlerResult<Query> {
     let text = |parameter| req.params.text(parameter).map(str::to_owned);
-    let is_count = req.params.text(&COUNT_BY).is_some();
+    let is_count = req.params.text(&COUNT_BY).or(req.params.text(&SUM)).is_some();
     history::moment(req, &AT)?;
     Ok(Query {
         prefix: text(&PREFIX).unwrap_or_default(),
@@ -79,6 +84,7 @@ fn query(req: &ApiRequest) -> HandlerResult<Query> {
         sort: text(&SORT),
         select: text(&SELECT),
         count_by: text(&COUNT_BY),
+        sum: text(&SUM),
         at: text(&AT),
         limit: (!is_count || req.params.text(&LIMIT).is_some()).then(|| req.params.limit()),
     })
@@ -101,6 +107,7 @@ impl From<FindError> for Problem {
             FindError::TooManyToSort
             | FindError::TooManyGroups
             | FindError::GroupTooLong
+            | FindError::SumTooLarge
             | FindError::ResultTooLarge => Self::new(Kind::QueryTooLarge, said),
             FindError::Stopped => Self::new(Kind::Internal, said),
             FindError::Past(error) => error.into(),

@@ -104,3 +104,25 @@ async fn delimiters_give_one_document_of_each_folder_and_leave_the_others_unread
     }
     http.get("/v1/docs/files?delimiters=/&sort=late").await.refused(400, "bad-parameter");
 }
+
+#[tokio::test]
+async fn a_sum_is_exact_and_names_what_it_leaves_out() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    let large = 1_u64 << 53;
+    let runs = [
+        ("a", json!(large)),
+        ("a", json!(1)),
+        ("b", json!(0.5)),
+        ("b", json!(2)),
+        ("b", json!("3")),
+        ("c", json!(null)),
+    ];
+    for (id, (team, hours)) in runs.into_iter().enumerate() {
+        node.http.put(&format!("runs/{id}"), json!({ "team": team, "hours": hours })).await.ok();
+    }
+    let by_team = node.cli(&["ls", "runs", "--count-by", "team", "--sum", "hours"]).await;
+    assert_eq!(by_team.ok(), format!("a\t2\t{}\nb\t3\t2.5\nc\t1\t0\n", large + 1));
+    assert!(by_team.stderr.contains("leaves out runs/4"), "{}", by_team.stderr);
+    assert_eq!(node.cli(&["ls", "runs", "--where", "team == 'none'", "--sum", "hours"]).await.ok(), "0\n");
+}

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use super::mirror::ReaderMirror;
 use super::session::{FilteredWatchSpec, NAMES_AT_ONCE};
 use crate::data::DataNode;
-use crate::data::find::{WithDefaults, WithFormerNames};
+use crate::data::find::{OF_EXPIRY, Queried, WithFormerNames};
 use crate::data::shared_reads::read_changed;
 use crate::data::watch::WatchRegistration;
 use crate::runtime::recent::RingCursor;
@@ -47,7 +47,8 @@ impl ChangeSource {
         let FilteredWatchSpec { prefix, filter, .. } = spec;
         // A filter without fields gains nothing, and the interpreter is too slow for a task that all watches share.
         let is_selective = !filter.required_keys().is_empty() || filter.is_native() && filter.fields().next().is_some();
-        // The router sees whole documents.
+        // The router sees whole documents, but does not know what has expired.
+        let is_selective = is_selective && !filter.fields().any(|field| OF_EXPIRY.contains(&field));
         let routed = (is_selective && !node.requester.hides_copied_results(prefix)).then(|| spec.clone());
         let wake_prefixes = if routed.is_some() { Vec::new() } else { vec![prefix.clone()] };
         let watcher = Watcher::woken_by(wake_prefixes, prefix, WatchInterest::DocumentsAndRules);
@@ -171,7 +172,9 @@ fn route(node: &DataNode, table: &Mutex<RoutingTable>, name: &Arc<str>, position
     let mut concerned = table.holders_of(name);
     if let Some(document) = &document {
         let fields = (address.collection(), address.id(), &document.resolved.view.fields);
-        concerned.extend(table.matched_by(name, &WithDefaults(&WithFormerNames(&fields, &schema))));
+        concerned.extend(
+            table.matched_by(name, &Queried { document: &WithFormerNames(&fields, &schema), expired: || None }),
+        );
     }
     table.deliver(name, &concerned, position);
     Ok(())

@@ -3,7 +3,7 @@
 //!
 //! Usually the node's ring buffer of recent changes names the documents to check, or the [router](super::router) does. A
 //! scan checks all documents instead: at the start, after the ring has dropped a change, and after a schema or a policy
-//! has changed.
+//! has changed. An expiry is no write, so a filter that asks about it needs a scan from time to time.
 //!
 //! Each check reads the document as it is now. Only before the event `synced` does the watch read
 //! [copies from one state](crate::data::marks).
@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_core::conflict::variables::{STEPS_MAX, StepBudget};
 use folkmoot_core::document::Address;
+use folkmoot_core::document::address::collection_of;
 use folkmoot_core::query::Filter;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -24,7 +25,7 @@ use super::mirror::{MemoryCharge, ReaderMirror};
 use super::router::ChangeSource;
 use super::stream::FilterEvent;
 use crate::data::DataNode;
-use crate::data::find::{WithDefaults, WithFormerNames};
+use crate::data::find::{Queried, WithFormerNames, expired_of, is_about_expiry};
 use crate::data::marks::PendingCopies;
 use crate::data::shared_reads::{SharedDocument, read_alone, read_changed};
 use crate::data::snapshot::{PAGES_AT_ONCE, walk};
@@ -41,6 +42,9 @@ const BUSY_MAX: Duration = Duration::from_millis(2);
 /// A filter is costly if it needs more steps than this for one document. That is about 1 ms. A measured time would not
 /// work here, because every filter is slow on a busy host.
 const CHEAP_STEPS_MAX: u64 = STEPS_MAX / 50;
+
+/// The pause between two scans for expired fields is at least this long, and ten times as long as the last scan.
+const EXPIRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// The request for a filtered watch: the names and the filter that select the documents, and who may read them.
 #[derive(Clone)]
@@ -85,6 +89,9 @@ pub(super) struct WatchSession {
     /// The copies have not fitted into the memory, and the watch tries again at this position of the ring.
     copy_from: u64,
     scan: ScanPhase,
+    scan_began: Instant,
+    /// When a filter that asks about expiry needs its next scan.
+    rescan_at: Option<Instant>,
     /// The watch has checked all changes up to this place in the ring, apart from the due documents.
     cursor: RingCursor,
     /// See [`Schemas::rule_changes`](folkmoot_core::engine::schemas::Schemas::rule_changes). `None` if a scan must start.
@@ -118,7 +125,8 @@ pub(super) enum WatchStepOutcome {
     Search(Option<Arc<str>>),
     /// There is more to check.
     Busy,
-    Idle,
+    /// There is nothing to check before the next change, or before this time.
+    Idle(Option<Instant>),
 }
 
 impl WatchSession {
@@ -133,6 +141,8 @@ impl WatchSession {
             copies: None,
             copy_from: 0,
             scan: ScanPhase::Done,
+            scan_began: Instant::now(),
+            rescan_at: None,
             cursor: RingCursor::at(0),
             rule_changes: None,
             resumes: 0,
@@ -171,6 +181,9 @@ impl WatchSession {
         if self.copies.is_none() && std::mem::replace(&mut self.rule_changes, rule_changes) != rule_changes {
             self.start_scan(node);
         }
+        if self.copies.is_none() && self.rescan_at.take_if(|at| *at <= start).is_some() {
+            self.start_scan(node);
+        }
         while start.elapsed() < BUSY_MAX {
             if let Some(name) = self.due.front().cloned() {
                 // After an error, the name stays due for a reader that resumes.
@@ -185,7 +198,7 @@ impl WatchSession {
             } else if let ScanPhase::Collection(after) = &self.scan {
                 return Ok(WatchStepOutcome::Search(after.clone()));
             } else if let ScanPhase::Rest = &self.scan {
-                self.scan = ScanPhase::Done;
+                self.end_scan(node);
             } else if self.copies.take().is_some() {
                 let number = self.mirror.mark_synced();
                 return Ok(WatchStepOutcome::Event(number, FilterEvent::Synced { documents: self.mirror.len() }));
@@ -193,13 +206,15 @@ impl WatchSession {
                 self.copy_pending(node, &source.registration);
             } else if let Some(names) = source.take_routed(node, &self.mirror, &mut self.cursor)? {
                 if names.is_empty() {
-                    return Ok(WatchStepOutcome::Idle);
+                    return Ok(WatchStepOutcome::Idle(self.rescan_at));
                 }
                 self.due.extend(names);
             } else {
                 match source.registration.next_to_read(&mut self.cursor) {
                     Ok(Some(name)) => self.due.push_back(name),
-                    Ok(None) if self.mirror.is_synced() && !source.is_routed() => return Ok(WatchStepOutcome::Idle),
+                    Ok(None) if self.mirror.is_synced() && !source.is_routed() => {
+                        return Ok(WatchStepOutcome::Idle(self.rescan_at));
+                    }
                     Ok(None) => {}
                     Err(_) => self.start_scan(node),
                 }
@@ -244,6 +259,16 @@ impl WatchSession {
     fn start_scan(&mut self, node: &DataNode) {
         self.cursor = RingCursor::at(node.inner.ring.newest_position());
         self.scan = ScanPhase::Mirror(None);
+        self.scan_began = Instant::now();
+        self.rescan_at = None;
+    }
+
+    fn end_scan(&mut self, node: &DataNode) {
+        self.scan = ScanPhase::Done;
+        let schema = node.schema_of(collection_of(&self.interest.prefix));
+        let asks_about_expiry = self.interest.filter.fields().any(|field| is_about_expiry(&schema, field));
+        self.rescan_at =
+            asks_about_expiry.then(|| Instant::now() + EXPIRY_PAUSE_MIN.max(10 * self.scan_began.elapsed()));
     }
 
     /// Takes the result of a [`WatchStepOutcome::Search`].
@@ -276,7 +301,9 @@ impl WatchSession {
                 Some(copies) => copies.rules.of(address.collection()).0.clone(),
                 None => node.schema_of(address.collection()),
             };
-            filter.test_within(&WithDefaults(&WithFormerNames(&fields, &schema)), &spent)
+            let document =
+                Queried { document: &WithFormerNames(&fields, &schema), expired: || expired_of(resolved, &schema) };
+            filter.test_within(&document, &spent)
         };
         let document = document.filter(|shared| test(&shared.resolved) == Ok(true));
         self.steps = spent.used_steps().max(self.steps * 7 / 8);
@@ -305,6 +332,7 @@ impl WatchSession {
 fn hash_of(resolved: &ResolvedDocument) -> u64 {
     let mut hasher = Xxh3::new();
     resolved.view.fields.hash(&mut hasher);
+    resolved.expired.hash(&mut hasher);
     resolved.view.siblings.values().flatten().for_each(|sibling| sibling.dot.hash(&mut hasher));
     hasher.finish()
 }

@@ -129,7 +129,10 @@ pub fn watch_filtered(
                     with_session(&reader.session, resumes, |session| session.on_search_result(names, next));
                 }
                 WatchStepOutcome::Busy => tokio::task::yield_now().await,
-                WatchStepOutcome::Idle => source.registration.changed().await,
+                WatchStepOutcome::Idle(None) => source.registration.changed().await,
+                WatchStepOutcome::Idle(Some(until)) => {
+                    let _ = tokio::time::timeout_at(until.into(), source.registration.changed()).await;
+                }
             }
         }
         reader.node.supervisor().check_intact()?;

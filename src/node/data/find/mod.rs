@@ -2,8 +2,9 @@
 //!
 //! `request` has [`Query`] and [`Node::find`](crate::Node::find). `scan` visits the documents that match, with an
 //! index if there is one. `search` makes a page from them, and `sorted` makes a page in the order of field values.
-//! `cursors` keeps that order between pages. `validation` detects typos and wrong types. `scheduler` shares the
-//! threads. `defaults` supplies the values that a task does not store, and `unstored` refuses those of a worker.
+//! `cursors` keeps that order between pages. `groups` counts and adds up. `validation` detects typos and wrong types.
+//! `scheduler` shares the threads.
+//! `defaults` supplies the values that a task does not store, and `unstored` refuses those of a worker.
 //!
 //! `nearest` finds documents by their embeddings. `matrix` keeps a compressed copy of them.
 //!
@@ -14,6 +15,7 @@
 mod cursors;
 mod defaults;
 pub(crate) mod embedder;
+mod groups;
 mod matrix;
 mod nearest;
 mod request;
@@ -26,7 +28,7 @@ mod tests;
 mod unstored;
 mod validation;
 
-pub(crate) use defaults::{WithDefaults, WithFormerNames};
+pub(crate) use defaults::{OF_EXPIRY, Queried, WithFormerNames, expired_of, is_about_expiry};
 pub use folkmoot_fleet::vector::VectorError;
 pub use nearest::Nearest;
 pub(crate) use nearest::find_nearest;

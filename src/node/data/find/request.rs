@@ -10,11 +10,11 @@ use folkmoot_core::query::{KEY_TEXT_BYTES_MAX, QueryError};
 use folkmoot_fleet::vector::VectorError;
 pub use folkmoot_handles::Query;
 
-use super::defaults::WithDefaults;
+use super::groups::GROUPS_MAX;
 use super::nearest::RESULT_BYTES_MAX;
 use super::scan::SearchScan;
 use super::scheduler::{run_on_search_thread, run_on_watch_thread};
-use super::search::{GROUPS_MAX, search};
+use super::search::search;
 use super::sorted::SORT_BYTES_MAX;
 #[cfg(doc)]
 use crate::Node;
@@ -74,7 +74,7 @@ pub struct Found {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FindError {
-    /// `part` is `where`, `sort`, `select` or `count_by`.
+    /// `part` is `where`, `sort`, `select`, `count_by` or `sum`.
     #[error("error in `{part}`, {error}")]
     Query {
         /// The name of the parameter.
@@ -100,6 +100,9 @@ pub enum FindError {
     /// A value of the counted field is too long.
     #[error("the field has a value of more than {KEY_TEXT_BYTES_MAX} bytes: count by a field with shorter values")]
     GroupTooLong,
+    /// The sum is beyond the largest float.
+    #[error("the sum is too large for a number of JSON")]
+    SumTooLarge,
     /// A number or a length is outside its limits.
     #[error("{part} must be from {min} to {max}")]
     OutOfRange {
@@ -171,9 +174,10 @@ pub(crate) async fn matching_names(
         let start = Instant::now();
         let mut names = Vec::new();
         let mut next = None;
-        walk.for_each_match_within(after.as_deref(), &walk.restrictions(&filter), &mut |(name, _), reader| {
+        walk.for_each_match_within(after.as_deref(), &walk.restrictions(&filter), &mut |copy, reader| {
+            let name = &copy.0;
             // The filter must not see other documents: its running time would reveal their values.
-            if pattern.matches(name) && may_read(name) && filter.test(&WithDefaults(reader)) == Ok(true) {
+            if pattern.matches(name) && may_read(name) && filter.test(&walk.queried(copy, reader)) == Ok(true) {
                 names.push(name.clone());
             }
             next = (names.len() == limit || start.elapsed() > SCAN_STEP_MAX).then(|| name.clone());

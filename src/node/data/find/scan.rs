@@ -18,11 +18,11 @@ use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::schemas::Schemas;
 use folkmoot_core::history::archive::Selection;
 use folkmoot_core::query::{
-    FieldPath, FieldReader, FieldReaderContext, Filter, KeyRanges, SecondaryIndex, UndecidedReason,
+    FieldPath, FieldReader, FieldReaderContext, FieldSource, Filter, KeyRanges, SecondaryIndex, UndecidedReason,
 };
 
 use super::FindError;
-use super::defaults::{WithDefaults, has_default};
+use super::defaults::{Queried, expired_of, has_default};
 use super::scheduler::SearchPermit;
 use crate::ResolvedDocument;
 use crate::data::past::PastError;
@@ -136,7 +136,7 @@ impl<'a> SearchScan<'a> {
         self.visit_all(slices, &mut |copy, reader| {
             // `visit` may wait for other searches, so it must not have the share.
             let share = self.filter.as_ref().and_then(|_| self.node.inner.memory.trees.reserve_at_most(&copy.1));
-            let is_match = self.matches(&copy.0, reader);
+            let is_match = self.matches(copy, reader);
             drop(share);
             if is_match { visit(copy, reader) } else { Ok(ControlFlow::Continue(())) }
         })
@@ -269,7 +269,7 @@ impl<'a> SearchScan<'a> {
     /// that this index had, so call this before you collect any results.
     pub fn with_index<R>(&self, path: &FieldPath, read: impl FnOnce(&SecondaryIndex) -> Option<R>) -> Option<R> {
         // An index has all documents of the collection, and only their current values.
-        if self.past.is_some() || self.has_prefix() || has_default(self.collection, path) {
+        if self.past.is_some() || self.has_prefix() || self.has_default(path) {
             return None;
         }
         let replica = self.read_indexed();
@@ -300,7 +300,7 @@ impl<'a> SearchScan<'a> {
         let paths: Vec<FieldPath> =
             replica.indexes().of(self.collection, replica.documents()).iter().map(|field| field.path.clone()).collect();
         drop(replica);
-        let stored = paths.into_iter().filter(|path| !has_default(self.collection, path));
+        let stored = paths.into_iter().filter(|path| !self.has_default(path));
         stored.filter_map(|path| filter.ranges(&path).map(|ranges| (path, ranges))).collect()
     }
 
@@ -357,14 +357,27 @@ impl<'a> SearchScan<'a> {
         restrictions.iter().filter_map(|(path, ranges)| Some((find(path)?, ranges))).collect()
     }
 
-    fn matches(&self, name: &str, reader: &FieldReader<'_>) -> bool {
+    /// A document with all that a query can name in it.
+    pub fn queried<'s>(&'s self, copy: &'s CandidateDocument, reader: &'s FieldReader<'_>) -> impl FieldSource + 's {
+        Queried { document: reader, expired: || expired_of(&self.resolve(copy)?.1, self.rules().of(self.collection).0) }
+    }
+
+    fn has_default(&self, path: &FieldPath) -> bool {
+        has_default(self.collection, self.rules().of(self.collection).0, path)
+    }
+
+    /// An answer has only the first warning.
+    pub fn warn(&self, warning: impl FnOnce() -> String) {
+        self.warning.borrow_mut().get_or_insert_with(warning);
+    }
+
+    fn matches(&self, copy: &CandidateDocument, reader: &FieldReader<'_>) -> bool {
         self.explanation.borrow_mut().examined += 1;
-        match self.filter.as_ref().map_or(Ok(true), |filter| filter.test(&WithDefaults(reader))) {
+        match self.filter.as_ref().map_or(Ok(true), |filter| filter.test(&self.queried(copy, reader))) {
             Ok(matches) => matches,
             Err(UndecidedReason::Null) => false,
             Err(UndecidedReason::Failed(cause)) => {
-                let warn = || format!("the filter fails for {name}, so this document is left out: {cause}");
-                self.warning.borrow_mut().get_or_insert_with(warn);
+                self.warn(|| format!("the filter fails for {}, so this document is left out: {cause}", copy.0));
                 false
             }
         }

@@ -1,15 +1,13 @@
 //! Runs one search, and makes a page of documents or a list of counts.
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Instant;
 
-use folkmoot_contract::Group;
 use folkmoot_core::conflict::detector::id_of;
 use folkmoot_core::document::path;
-use folkmoot_core::query::{Column, FieldPath, SecondaryIndex, SortKey};
+use folkmoot_core::query::Column;
 
-use super::defaults::{WithDefaults, WithFormerNames};
+use super::defaults::{Queried, WithFormerNames, expired_of};
 use super::scan::{CandidateDocument, SearchScan};
 use super::scheduler::SearchPermit;
 use super::{FindError, Found, Paging, Query};
@@ -22,8 +20,6 @@ use crate::runtime::trees::tree_bytes_of_document;
 
 /// The default and the maximum number of documents on a page.
 const PAGE_LEN_MAX: usize = 1_000;
-/// The maximum number of different values in a count. Their keys take at most 5 MB.
-pub(super) const GROUPS_MAX: usize = 10_000;
 
 /// Collects copies of the matching documents for one page of a search, up to a number and a size. The copies are
 /// decoded in full only when the page is complete.
@@ -60,19 +56,22 @@ pub(super) fn search(
     let start = Instant::now();
     let mut walk = SearchScan::new(node, collection, &query.prefix, state.map(StateAtMoment::reader), turn);
     let columns = walk.parse(query)?;
-    let is_in_order_of_ids = columns.sort.is_empty() && columns.count_by.is_empty();
+    let is_in_order_of_ids = columns.sort.is_empty() && !columns.is_count();
     if !paging.delimiters.is_empty() && !is_in_order_of_ids {
         return Err(FindError::Combination("`delimiters` needs the order of the ids: leave out `sort` and `count_by`"));
     }
     if paging.after.is_none() {
         walk.check_names(query, &columns)?;
     }
-    let mut found = match (columns.count_by.first(), &paging.after) {
-        (Some(_), Some(_)) => return Err(FindError::Combination("a count has only one page: leave out `after`")),
-        (Some(column), None) => Found { groups: Some(walk.count(&column.path, query.limit)?), ..Found::default() },
-        (None, _) => walk.page(query, &columns.sort, paging)?,
+    let mut found = match (columns.is_count(), &paging.after) {
+        (true, Some(_)) => return Err(FindError::Combination("a count has only one page: leave out `after`")),
+        (true, None) => {
+            let [by, summed] = [&columns.count_by, &columns.sum].map(|list| list.first().map(|column| &column.path));
+            Found { groups: Some(walk.groups(by, summed, query.limit)?), ..Found::default() }
+        }
+        (false, _) => walk.page(query, &columns.sort, paging)?,
     };
-    if paging.after.is_none() && found.items.is_empty() && found.groups.as_ref().is_none_or(Vec::is_empty) {
+    if paging.after.is_none() && found.items.is_empty() && found.groups.iter().flatten().all(|it| it.count == 0) {
         walk.check_types()?;
     }
     if !columns.select.is_empty() {
@@ -115,33 +114,6 @@ impl SearchScan<'_> {
         Ok(Found { items, verbatim, after_items, next, ..Found::default() })
     }
 
-    fn count(&self, path: &FieldPath, limit: Option<usize>) -> Result<Vec<Group>, FindError> {
-        // An index also counts the expired documents that have no mark yet.
-        let may_use_index = self.filter.is_none() && !self.rules().of(self.collection).0.ttl_delete;
-        let counted = may_use_index.then(|| self.with_index(path, counts_of)).flatten();
-        let counts = match counted {
-            Some(counts) => {
-                self.record_index_use(path);
-                counts
-            }
-            None => self.count_each(path)?,
-        };
-        let group = |(key, count): (SortKey, u64)| key.value().map(|value| Group { value, count });
-        let mut groups = counts.into_iter().map(group).collect::<Option<Vec<_>>>().ok_or(FindError::GroupTooLong)?;
-        groups.sort_by_key(|group| std::cmp::Reverse(group.count));
-        groups.truncate(limit.unwrap_or(GROUPS_MAX));
-        Ok(groups)
-    }
-
-    fn count_each(&self, path: &FieldPath) -> Result<Vec<(SortKey, u64)>, FindError> {
-        let mut counts: BTreeMap<SortKey, u64> = BTreeMap::new();
-        self.for_each_match(None, None, &mut |_, reader| {
-            *counts.entry(SortKey::of(&path.read(&WithDefaults(reader)))).or_default() += 1;
-            if counts.len() > GROUPS_MAX { Err(FindError::TooManyGroups) } else { Ok(ControlFlow::Continue(())) }
-        })?;
-        Ok(counts.into_iter().collect())
-    }
-
     fn why_no_index(&self) -> String {
         let replica = self.node.inner.replica.read();
         match &replica.schemas().of(self.collection).0.index[..] {
@@ -153,21 +125,17 @@ impl SearchScan<'_> {
     }
 }
 
-/// The number of documents for each key. `None` if the index cannot count them in one short step.
-fn counts_of(index: &SecondaryIndex) -> Option<Vec<(SortKey, u64)>> {
-    let groups = Some(index.groups()).filter(|groups| groups.len() <= GROUPS_MAX)?;
-    groups.map(|(key, documents)| (!key.is_unread()).then(|| (key.clone(), documents.len() as u64))).collect()
-}
-
 /// Keeps only the selected values of a document. Also drops what is noted about the other fields, such as their
 /// siblings and whether they have expired.
 pub(super) fn select(walk: &SearchScan<'_>, id: &str, resolved: &mut ResolvedDocument, columns: &[Column]) {
-    let ResolvedDocument { view, expired, stale, .. } = resolved;
     let collection = walk.collection;
     let schema = walk.rules().of(collection).0.clone();
+    let of_expiry = expired_of(resolved, &schema);
+    let ResolvedDocument { view, expired, stale, .. } = resolved;
     let fields = (collection, id, &view.fields);
     let document = WithFormerNames(&fields, &schema);
-    let value = |column: &Column| (column.name.clone(), column.path.read(&WithDefaults(&document)).into_owned());
+    let document = Queried { document: &document, expired: || of_expiry.clone() };
+    let value = |column: &Column| (column.name.clone(), column.path.read(&document).into_owned());
     view.fields = columns.iter().map(value).collect();
     let is_selected = |name: &str| {
         columns

@@ -11,10 +11,9 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use folkmoot_core::query::{Column, FieldReader, SortKey};
+use folkmoot_core::query::{Column, FieldSource, SortKey};
 
 use super::cursors::{PageToken, SortedNames};
-use super::defaults::WithDefaults;
 use super::scan::{CandidateDocument, IndexRestriction, SearchScan};
 use super::search::SearchPageBuilder;
 use super::{FindError, Query};
@@ -87,7 +86,7 @@ impl SearchScan<'_> {
         self.for_each_match(None, narrowed.clone(), &mut |copy, reader| {
             if narrowed.as_ref().is_none_or(|(path, ranges)| ranges.contains(&SortKey::of(&path.read(reader)))) {
                 // The documents come in the order of their ids, so a tie goes after the earlier documents.
-                let key = key_of(sort, reader);
+                let key = key_of(sort, &self.queried(copy, reader));
                 if best.get(len - 1).is_none_or(|(last, _)| key < *last) {
                     best.truncate(len - 1);
                     best.insert(best.partition_point(|(other, _)| *other <= key), (key, copy.clone()));
@@ -104,9 +103,10 @@ impl SearchScan<'_> {
         let mut others = Vec::new();
         let mut bytes = 0;
         let mut place = None;
-        self.for_each_match(None, None, &mut |(name, _), reader| {
+        self.for_each_match(None, None, &mut |copy, reader| {
+            let name = &copy.0;
             if !known.contains(&**name) {
-                let key = key_of(sort, reader);
+                let key = key_of(sort, &self.queried(copy, reader));
                 bytes += key.bytes() + SortedNames::bytes_of(name);
                 others.push((key, name.clone()));
             }
@@ -122,8 +122,8 @@ impl SearchScan<'_> {
     }
 }
 
-fn key_of(sort: &[Column], reader: &FieldReader<'_>) -> SortKey {
+fn key_of(sort: &[Column], document: &dyn FieldSource) -> SortKey {
     let mut key = SortKey::default();
-    sort.iter().for_each(|column| key.push(&SortKey::of(&column.path.read(&WithDefaults(reader))), column.descending));
+    sort.iter().for_each(|column| key.push(&SortKey::of(&column.path.read(document)), column.descending));
     key
 }

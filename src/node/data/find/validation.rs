@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use folkmoot_core::document::view::field_names;
 use folkmoot_core::query::{Column, FieldMention, FieldPath, Filter, QueryError, shorthands};
 
+use super::defaults::{OF_EXPIRY, is_about_expiry};
 use super::scan::SearchScan;
 use super::{FindError, Query, unstored};
 
@@ -17,12 +18,20 @@ const SAMPLE_FIELDS_MAX: usize = 200;
 /// A check of types reads at most this many documents. It usually ends at the first one.
 const TYPED_DOCUMENTS_MAX: usize = 64;
 
-/// The parsed field lists of a query: the fields to sort by, to return, and to count by.
+/// The parsed field lists of a query: the fields to sort by, to return, to count by, and to add up.
 #[derive(Default)]
 pub(super) struct QueryColumns {
     pub sort: Vec<Column>,
     pub select: Vec<Column>,
     pub count_by: Vec<Column>,
+    pub sum: Vec<Column>,
+}
+
+impl QueryColumns {
+    /// True if the answer has groups instead of documents.
+    pub fn is_count(&self) -> bool {
+        !self.count_by.is_empty() || !self.sum.is_empty()
+    }
 }
 
 impl SearchScan<'_> {
@@ -35,17 +44,18 @@ impl SearchScan<'_> {
         let sort = list("sort", &query.sort)?;
         let select = list("select", &query.select)?;
         let count_by = list("count_by", &query.count_by)?;
-        if select.iter().chain(&count_by).any(|column| column.descending) {
+        let sum = list("sum", &query.sum)?;
+        if select.iter().chain(&count_by).chain(&sum).any(|column| column.descending) {
             return Err(FindError::Combination("a minus before a field is only for sorting: remove it"));
         }
-        if count_by.len() > 1 || !count_by.is_empty() && sort.len() + select.len() > 0 {
+        if [&count_by, &sum].iter().any(|list| list.len() > 1 || !list.is_empty() && sort.len() + select.len() > 0) {
             return Err(FindError::Combination("a count takes one field, and cannot be sorted or select fields"));
         }
         // Each selected value is a copy. So a page could grow to many times the size of its documents.
         if select.iter().enumerate().any(|(n, column)| select[..n].iter().any(|it| it.path.overlaps(&column.path))) {
             return Err(FindError::Combination("`select` has a field twice, or a field and its member: remove one"));
         }
-        let columns = QueryColumns { sort, select, count_by };
+        let columns = QueryColumns { sort, select, count_by, sum };
         self.check_stored(query, &columns)?;
         Ok(columns)
     }
@@ -56,7 +66,7 @@ impl SearchScan<'_> {
             unstored::refuse_unstored(self.collection, text.as_deref().unwrap_or_default(), [mention])
                 .map_err(|error| FindError::Query { part, error })?;
         }
-        let listed = [&columns.sort, &columns.select, &columns.count_by].into_iter().flatten();
+        let listed = [&columns.sort, &columns.select, &columns.count_by, &columns.sum].into_iter().flatten();
         let fields = self.filter.iter().flat_map(Filter::fields).chain(listed.filter_map(|column| column.path.field()));
         self.warning.replace(unstored::warning(self.collection, fields));
         Ok(())
@@ -74,6 +84,7 @@ impl SearchScan<'_> {
             ("sort", &query.sort, &columns.sort),
             ("select", &query.select, &columns.select),
             ("count_by", &query.count_by, &columns.count_by),
+            ("sum", &query.sum, &columns.sum),
         ] {
             mentions.extend(columns.iter().filter_map(|column| Some((part, text, column.mention.as_ref()?))));
         }
@@ -106,6 +117,32 @@ impl SearchScan<'_> {
                     .any(|(_, document)| document.cells_of(field).any(|cell| cell.live_entries().next().is_some()))
             });
         }
+        self.check_members(query, columns)
+    }
+
+    /// Warns of a path into a field at which no document has a value. It is no error, because the keys of a map come
+    /// and go.
+    fn check_members(&self, query: &Query, columns: &QueryColumns) -> Result<(), FindError> {
+        let schema = self.node.schema_of(self.collection);
+        let indexed = Vec::from_iter(schema.index.iter().map(|name| FieldPath::of_schema(name)));
+        let paths = self.mentions(query, columns).into_iter().map(|(_, _, mention)| &mention.path);
+        let mut unknown = Vec::from_iter(paths.filter(|path| !path.steps().is_empty() && !indexed.contains(path)));
+        // The search for a few listed ids must not read the whole collection.
+        if unknown.is_empty() || self.filter.as_ref().is_some_and(|filter| filter.ids().is_some()) {
+            return Ok(());
+        }
+        let selection = self.selection(None);
+        let mut count = 0;
+        self.visit_all(self.slices(&selection, &[]), &mut |copy, reader| {
+            count += 1;
+            unknown.retain(|path| path.read(&self.queried(copy, reader)).is_null());
+            Ok(if unknown.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })?;
+        if let Some(path) = unknown.first().filter(|_| count > 0) {
+            self.warn(|| {
+                format!("no document has a value at `{path}`. Write a key with dots like labels[\"example.org/team\"]")
+            });
+        }
         Ok(())
     }
 
@@ -131,9 +168,10 @@ impl SearchScan<'_> {
     /// The fields that the schema names, and the shorthands of the collection.
     fn declared(&self) -> BTreeSet<String> {
         let schema = self.node.inner.replica.read().schemas().of(self.collection).0.clone();
-        let indexed = schema.index.iter().filter_map(|name| FieldPath::parse(name).field().map(str::to_owned));
+        let indexed = schema.index.iter().filter_map(|name| FieldPath::of_schema(name).field().map(str::to_owned));
         let short = shorthands(self.collection).iter().map(|(name, _)| (*name).to_owned());
-        schema.fields.keys().cloned().chain(indexed).chain(short).collect()
+        let of_expiry = OF_EXPIRY.into_iter().filter(|name| is_about_expiry(&schema, name)).map(str::to_owned);
+        schema.fields.keys().cloned().chain(indexed).chain(short).chain(of_expiry).collect()
     }
 
     /// Adds the fields that exist to an error.
