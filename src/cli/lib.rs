@@ -32,6 +32,7 @@ mod flags;
 mod groups;
 mod guesses;
 mod history;
+mod import;
 mod input;
 mod instance;
 mod job;

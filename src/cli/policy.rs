@@ -8,13 +8,15 @@ use folkmoot_contract::{Conflict, Page, PolicyChange};
 use folkmoot_core::conflict::sample::{FailedExpectation, SampleConflict, try_policy};
 use folkmoot_core::conflict::{Policy, parse_policy};
 use folkmoot_core::document::Address;
+use folkmoot_core::document::json;
 use folkmoot_core::document::toml::from_toml;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, each, many};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 
 use crate::input;
+use crate::schema::print_definition;
 use crate::shared_args::RemoteArgs;
 
 /// Test and activate rules that choose how conflicts are resolved.
@@ -39,7 +41,7 @@ A file of cases:
 pub enum PolicyCommand {
     /// List the policies, in the order in which they apply
     Ls,
-    /// Show a policy
+    /// Print a policy as TOML, in the form that `put` accepts
     Show(PolicyName),
     /// Create or replace a policy, on all nodes. It is refused if it would change many current conflicts
     Put {
@@ -85,7 +87,10 @@ pub async fn policy(RemoteArgs { api, command }: RemoteArgs<PolicyCommand>, outp
             output
                 .rows(table, &items, |it| [it.name.clone(), it.version.clone(), it.definition.rules.len().to_string()])
         }
-        PolicyCommand::Show(PolicyName { name }) => output.pretty(&api.client()?.policies().get(name.id()).await?),
+        PolicyCommand::Show(PolicyName { name }) => {
+            let policy = api.client()?.policies().get(name.id()).await?;
+            if output.json { output.pretty(&policy) } else { print_definition(&json!(policy.definition), output) }
+        }
         PolicyCommand::Put { policy: PolicyName { name }, file, force } => {
             let client = api.client()?;
             let policy = read(&file)?;
@@ -170,6 +175,9 @@ fn named(what: &str, value: &Value) -> String {
 }
 
 fn read(path: &Path) -> Result<Policy, Error> {
-    let policy = parse_policy(&input::file(path)?);
+    let text = input::file(path)?;
+    // This is what `show --json` prints.
+    let shown = json::parse::<Map<String, Value>>(&text).ok().and_then(|mut shown| shown.remove("definition"));
+    let policy = parse_policy(&shown.map_or(text, |definition| format!("{definition:#}")));
     policy.map_err(|error| Error::Usage(format!("{}:{}:{}: {}", path.display(), error.line, error.column, error.cause)))
 }

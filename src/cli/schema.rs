@@ -11,7 +11,7 @@ use folkmoot_core::query;
 use folkmoot_node::data::schemas;
 use folkmoot_node::data::schemas::SchemaDryRun;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Block, Output, Table, many, word};
+use folkmoot_terminal::output::{Block, Output, Table, Text, many, word};
 use serde_json::{Value, json};
 
 use crate::input;
@@ -92,7 +92,14 @@ pub async fn schema(RemoteArgs { api, command }: RemoteArgs<SchemaCommand>, outp
             show(api.client()?.schemas().get(&collection).await?, output)
         }
         SchemaCommand::Put { schema: file, force, dry_run: false, .. } => {
-            let definition = file.read()?.to_json();
+            let schema = file.read()?;
+            for name in schema.fields.keys().filter(|name| name.contains(['.', '['])) {
+                output.say(format!(
+                    "warning: `{name}` is declared as one field with this name. To give the keys of a field a type, \
+                     declare the field as a map"
+                ));
+            }
+            let definition = schema.to_json();
             let client = api.client()?;
             let receipt = match force {
                 true => client.schemas().force(&file.collection, &definition).await?,
@@ -145,11 +152,16 @@ fn show(
     if origin == "inferred" {
         return Err(Error::Nothing(format!("{collection} has no schema: `folkmoot schema put` declares one")));
     }
-    // TOML has no null, so a schema with a null in a setting stays JSON.
-    match toml::to_string(&definition).ok().filter(|_| !output.json) {
-        Some(text) => output.line(Block(text.trim_end().to_owned())),
-        None => output.pretty(&definition),
-    }
+    print_definition(&definition, output)
+}
+
+/// Prints a schema or a policy so that `put` reads the same. That is TOML, unless it would change a value: TOML has no
+/// null, and does not read the escapes of invisible characters in all of its strings.
+pub(crate) fn print_definition(definition: &Value, output: Output) -> Result<(), Error> {
+    let reads_back = |text: &Block| toml::from_str::<Value>(&text.escaped()).is_ok_and(|read| read == *definition);
+    let text = toml::to_string(definition).ok().map(|text| Block(text.trim_end().to_owned()));
+    output
+        .line(text.filter(|text| !output.json && reads_back(text)).unwrap_or_else(|| Block(format!("{definition:#}"))))
 }
 
 /// Compares a schema with the active one, and asks the node what it would do. Only an admin may do that.
@@ -189,7 +201,7 @@ async fn check_change(
 /// Reads the collection page by page, so that the node does no more work at once than for `ls`.
 async fn check_documents(client: &Client, collection: &str, schema: Schema, output: Output) -> Result<(), Error> {
     let effect = check_change(client, collection, &schema, output).await?;
-    let mut unused: Vec<_> = schema.index.iter().map(|name| query::FieldPath::parse(name)).collect();
+    let mut unused: Vec<_> = schema.index.iter().map(|name| query::FieldPath::of_schema(name)).collect();
     // The documents do not show a new name or a new default yet.
     let is_new = |name: &str| schema.default_of(name).is_some() || schema.names(name).nth(1).is_some();
     unused.retain(|path| !path.field().is_some_and(is_new));

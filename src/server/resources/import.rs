@@ -2,8 +2,10 @@
 
 use folkmoot_contract::{Durability, Exported, Import, Imported, KeptFields, RefusedDocument, Role, WRITES_MAX};
 use folkmoot_core::document::{Address, collections};
-use folkmoot_node::ImportError;
+use folkmoot_node::data::requester::Requester;
+use folkmoot_node::handle::with_requester;
 use folkmoot_node::runtime::trees::tree_bytes_of_text;
+use folkmoot_node::{ImportError, Node};
 use futures::{StreamExt, stream};
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -15,6 +17,7 @@ use crate::http::openapi::TEXT;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{APPLIED, Kind, Problem};
+use crate::http::query::Parameter;
 use crate::http::trees::{self, COPIES_MAX, LongLists};
 
 /// The maximum number of documents that wait for a quorum at the same time.
@@ -41,11 +44,14 @@ pub(crate) fn operations(api: &mut Operations) {
              grow-only counter. These fields keep their current value. `kept` lists the fields that differ from the \
              backup. The body can also be the output of `folkmoot export`, up to 48 MiB.",
         )
-        .takes(&[&DURABILITY])
+        .takes(&[&DURABILITY, &NEW_DATA])
         .accepts(&[(JSON, openapi::of::<Import>()), (JSON_LINES, TEXT)])
         .parses_by_line()
         .gives::<Imported>();
 }
+
+static NEW_DATA: Parameter =
+    Parameter::flag("new_data", "The documents are no backup: refuse those that break a rule of their schema.");
 
 /// The fields of a document that differ from the backup, or why it was not restored.
 type Restored = Result<Vec<String>, Problem>;
@@ -77,6 +83,11 @@ async fn import(req: ApiRequest) -> HandlerResult {
     let clock = req.clock_now();
     let imported = Imported { documents: count - refused.len(), refused, kept, clock: clock.to_string() };
     Ok(answer(&clock, &imported))
+}
+
+fn importer(req: &ApiRequest) -> Node {
+    let imports_new_data = req.params.flag(&NEW_DATA);
+    with_requester(&req.node, Requester { imports_new_data, ..req.node.data().requester().clone() })
 }
 
 /// Lists the documents that differ from the backup. Fails if the node itself has failed, because it would fail for the
@@ -208,7 +219,7 @@ async fn restore(req: &ApiRequest, documents: Vec<Exported>) -> Vec<Restored> {
         }
     }
     restored.extend(restore_each(req, builtin).await);
-    let together = req.node.import_together(&of_user).await;
+    let together = importer(req).import_together(&of_user).await;
     let mut alone = Vec::new();
     for ((index, document), kept) in places.into_iter().zip(of_user).zip(together) {
         match kept {
@@ -229,7 +240,7 @@ async fn restore_each(req: &ApiRequest, documents: Vec<Placed>) -> Vec<(usize, R
 }
 
 async fn restore_alone(req: &ApiRequest, (index, (address, fields)): Placed) -> (usize, Restored) {
-    (index, req.node.import(&address, fields).await.map_err(Problem::from))
+    (index, importer(req).import(&address, fields).await.map_err(Problem::from))
 }
 
 impl From<ImportError> for Problem {

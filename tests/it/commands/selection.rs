@@ -56,6 +56,8 @@ fn every_command_selects_documents_with_the_one_parser() {
                 assert!(name != "COLLECTION" || path.starts_with("folkmoot schema"), "{place} must take DOCUMENTS");
                 continue;
             }
+            // It is where the records go.
+            _ if path == "folkmoot import" && id == "collection" => continue,
             // A reservation is often named after its VM, but can have any name.
             _ if help.starts_with("The name of the reservation") => continue,
             _ => {
