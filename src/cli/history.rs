@@ -84,12 +84,19 @@ pub async fn history(args: HistoryArgs, output: Output) -> Result<(), Error> {
     }
 }
 
+/// Nodes, followed by the tokens and users that have asked them to write.
+pub(crate) fn writers<'a>(nodes: &str, authors: impl IntoIterator<Item = &'a String>) -> String {
+    let authors = Vec::from_iter(authors.into_iter().map(|author| word(author))).join(", ");
+    if authors.is_empty() { nodes.to_owned() } else { format!("{nodes} ({authors})") }
+}
+
 fn describe(version: &DocumentVersion) -> Block {
-    let DocumentVersion { at, by, diff, written, concurrent_with, overruled, complete, .. } = version;
+    let DocumentVersion { at, by, authors, diff, written, concurrent_with, overruled, complete, .. } = version;
+    let by = writers(&by.join(", "), authors);
     let mut event = match diff {
         _ if by.is_empty() => "older than the history".to_owned(),
-        Some(diff) => format!("{} by {}", verb(diff.change), by.join(", ")),
-        None => format!("written by {}, no visible change", by.join(", ")),
+        Some(diff) => format!("{} by {by}", verb(diff.change)),
+        None => format!("written by {by}, no visible change"),
     };
     if !concurrent_with.is_empty() {
         event += &format!(", concurrently with {}", concurrent_with.join(", "));

@@ -133,6 +133,7 @@ mod tests {
             at: 0,
             base: None,
             no_base: None,
+            author: None,
         };
         let text_of = |values: &[Value]| disagreeing(&values.iter().map(sibling).collect::<Vec<_>>());
         assert_eq!(text_of(&[json!("a"), json!("a")]), None);

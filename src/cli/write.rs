@@ -3,7 +3,8 @@
 use clap::{Args, Subcommand};
 use folkmoot_client::{Body, Client, RequestOptions, WriteOptions};
 use folkmoot_contract::base::lock::FencingToken;
-use folkmoot_contract::{Durability, Receipt};
+use folkmoot_contract::{Consistency, Durability, Receipt};
+use folkmoot_core::document::field_path::{FieldPath, Step};
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
@@ -98,13 +99,12 @@ Examples:
   folkmoot incr vms/vm-1 restarts
   folkmoot incr pools/eu slots_free -4
   folkmoot incr stats/today orders --idempotency-key order-1041  # a repeat does not count
-
-A counter inside an object:
-  folkmoot patch jobs/7 --ops '[{\"field\":\"env\",\"key\":\"count\",\"incr\":1}]'")]
+  folkmoot incr jobs/7 env.count  # a counter inside an object
+  folkmoot incr stats/today 'visits[\"example.org\"]'")]
 pub struct IncrArgs {
     #[command(flatten)]
     write: WriteArgs,
-    /// The counter
+    /// The counter: a field, or a key of a field
     field: String,
     /// The number to add
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
@@ -142,7 +142,29 @@ pub async fn patch(args: PatchArgs, output: Output) -> Result<(), Error> {
 }
 
 pub async fn incr(IncrArgs { write, field, by }: IncrArgs, output: Output) -> Result<(), Error> {
-    edit(write, vec![Edit::incr(field, by)], true, output).await
+    let path = FieldPath::parse(&field).map_err(|error| Error::Usage(error.to_string()))?;
+    let name = path.field().unwrap_or_default();
+    let increment = match path.steps() {
+        [] => Edit::incr(name, by),
+        [Step::Key(key)] => Edit::incr_key(name, key, by),
+        _ => return Err(Error::Usage(format!("a counter is a field, or a key of a field, and `{field}` lies deeper"))),
+    };
+    let (client, address, options) = write.open()?;
+    if name != field && has_field(&client, &address, &field).await? {
+        let quoted = Value::from(field.as_str());
+        return Err(Error::Usage(format!(
+            "the document has a field named `{field}`: write doc[{quoted}] to count there"
+        )));
+    }
+    let options = WriteOptions { upsert: true, ..options };
+    output.answer(client.documents().edit(&address, vec![increment], &options).await?, describe)
+}
+
+async fn has_field(client: &Client, address: &Address, field: &str) -> Result<bool, Error> {
+    match client.documents().get(address, Consistency::default(), &RequestOptions::default()).await {
+        Err(error) if error.status() == Some(404) => Ok(false),
+        document => Ok(document?.fields.contains_key(field)),
+    }
 }
 
 /// Add elements to a set in a document, or remove them.

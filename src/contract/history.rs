@@ -92,6 +92,10 @@ pub struct DocumentVersion {
     pub name: String,
     /// The names of the nodes that wrote at this time. Empty if the write is older than the history.
     pub by: Vec<String>,
+    /// The access tokens or local users that asked these nodes to write, such as `token ci.5f2a` or `user ada`. Empty
+    /// for the writes of a node itself, or of the program that embeds it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub authors: Vec<String>,
     /// Null if the document was deleted.
     pub fields: Option<Map<String, Value>>,
     /// The difference from the previous version. Null if readers saw no change.
@@ -153,6 +157,10 @@ pub struct RecentChange {
     pub at: Time,
     /// The names of the nodes that wrote at this time.
     pub by: Vec<String>,
+    /// The access tokens or local users that asked these nodes to write, such as `token ci.5f2a` or `user ada`. Empty
+    /// for the writes of a node itself, or of the program that embeds it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub authors: Vec<String>,
     /// The difference from the previous version.
     #[serde(flatten)]
     pub diff: DocumentDiff,

@@ -38,6 +38,8 @@ impl Classified for WriteError {
             | Self::GateClosed { .. }
             | Self::UnknownClock { .. }
             | Self::Unrelated { .. }
+            | Self::BreaksRule { .. }
+            | Self::PathAsField { .. }
             | Self::Plan { .. }
             | Self::TooLarge { .. } => ErrorKind::Invalid,
             Self::MemoryFull | Self::Storage(_) => ErrorKind::Storage,

@@ -215,6 +215,31 @@ pub enum WriteError {
         /// What creates the documents of the collection.
         owner: &'static str,
     },
+    /// The document would break a rule of its schema.
+    #[error("{address} would break the rule `{rule}` of its schema: {cause}; nothing was written")]
+    BreaksRule {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+        /// The name of the rule.
+        rule: String,
+        /// Why its check fails.
+        cause: String,
+    },
+    /// An increment would start a counter whose name looks like a path into another field.
+    #[error(
+        "`{field}` would be a new field beside `{outer}`. To count in a key of `{outer}`, give the field and the key \
+         separately. For a field with this name, declare it in the schema; nothing was written"
+    )]
+    PathAsField {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The name in the increment.
+        field: String,
+        /// The field with which the name starts.
+        outer: String,
+    },
     /// An edit does not fit its field.
     #[error("{error}; nothing was written")]
     Plan {

@@ -3,12 +3,14 @@
 //! Linux answers this with one lookup in its hash table of sockets (see `sock_diag(7)`), whatever their number. Where
 //! [`can_be_found`] is false, programs prove their user with a [`private`](crate::private) file instead.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
+use nix::unistd::{Uid, User};
 use rustix::net::{RecvFlags, SendFlags, getpeername, getsockname, recv, send};
 use rustix::process::geteuid;
 
@@ -53,6 +55,13 @@ pub fn of_receiver(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32
 pub fn of_dialler(from: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
     let socket = find(&open()?, from, to)?.filter(|it| it.is_open && it.state == SYN_SENT);
     Ok(socket.map(|it| it.user).filter(|user| !is_ambiguous(*user)))
+}
+
+/// The name of a user, or else the number. Each is looked up once, because that can ask a directory server.
+pub fn name_of(user: u32) -> Arc<str> {
+    static NAMES: Mutex<BTreeMap<u32, Arc<str>>> = Mutex::new(BTreeMap::new());
+    let look_up = || User::from_uid(Uid::from_raw(user)).ok().flatten().map_or_else(|| user.to_string(), |it| it.name);
+    NAMES.lock().unwrap_or_else(PoisonError::into_inner).entry(user).or_insert_with(|| look_up().into()).clone()
 }
 
 /// True for the user of this process, and for root.

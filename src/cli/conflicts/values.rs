@@ -12,6 +12,7 @@ use folkmoot_terminal::output::{brief, word};
 use serde_json::Value;
 
 use super::LISTED_ID_LEN;
+use crate::history::writers;
 
 /// The names of the members, by their node ids.
 #[derive(Default)]
@@ -94,9 +95,10 @@ impl Hosts {
 
     /// A value is never shortened, because two values may differ only at their ends.
     fn values(&self, siblings: &[Sibling]) -> String {
-        let width = siblings.iter().map(|sibling| word(self.writer(sibling)).chars().count()).max().unwrap_or(0);
+        let writer = |sibling: &Sibling| writers(&word(self.writer(sibling)), &sibling.author);
+        let width = siblings.iter().map(|sibling| writer(sibling).chars().count()).max().unwrap_or(0);
         let line = |(n, sibling): (usize, &Sibling)| {
-            let host = word(self.writer(sibling));
+            let host = writer(sibling);
             let time = Time(HybridTime::end_of_ms(sibling.at));
             format!("{n:>3}  {host:<width$}  {time}  {}", word(&sibling.value.to_string()))
         };

@@ -148,6 +148,7 @@ fn siblings(json: &Json) -> Option<Vec<Sibling>> {
             at: json.get("at")?.as_u64()?,
             base,
             no_base: None,
+            author: None,
         })
     };
     let mut siblings: Vec<Sibling> = json.as_array()?.iter().take(SIBLINGS_MAX).map(sibling).collect::<Option<_>>()?;

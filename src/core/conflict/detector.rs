@@ -1,7 +1,7 @@
 //! Applies a schema to documents: resolves the fields that have concurrent values, and checks the conditions (*rules*)
 //! that the schema sets for whole documents. Their CEL expressions are parsed only once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::{Map, Value as Json};
@@ -17,6 +17,7 @@ use super::policy::{Escalate, To};
 use super::resolver::{CompiledSettings, EXPR_VARIABLES, ResolverOutcome, fall_back, resolve, run_resolver};
 use super::variables::{StepBudget, Variables};
 use crate::crdt::{FieldKind, Resolver};
+use crate::document::field_path::FieldPath;
 use crate::document::rule::{Class, Rule};
 use crate::document::{DocumentView, Schema, Sibling, path};
 
@@ -38,6 +39,10 @@ pub struct ConflictDetector {
 pub struct CompiledRule {
     /// The rule as the schema declares it.
     pub rule: Rule,
+    /// The fields of `doc` that the check reads. `None` if it may read any.
+    pub(crate) fields: Option<BTreeSet<String>>,
+    /// The parsed [`Rule::path`].
+    pub(crate) path: Option<FieldPath>,
     /// The expression that must hold.
     pub check: Option<Result<Expression, String>>,
     /// The expression that selects documents of the other collection.
@@ -139,10 +144,15 @@ impl ConflictDetector {
     /// Parses the expressions of a schema once, for use on many documents.
     pub fn new(schema: &Arc<Schema>) -> Self {
         let parse = |text: &String| Expression::parse(text).map_err(|error| error.to_string());
-        let ready = |rule: &Rule| CompiledRule {
-            check: rule.check.as_ref().map(parse),
-            condition: rule.over.as_ref().map(|over| parse(&over.condition)),
-            rule: rule.clone(),
+        let ready = |rule: &Rule| {
+            let check = rule.check.as_ref().map(parse);
+            CompiledRule {
+                fields: check.as_ref().map_or(Some(BTreeSet::new()), |check| check.as_ref().ok()?.members_of("doc")),
+                check,
+                condition: rule.over.as_ref().map(|over| parse(&over.condition)),
+                path: rule.path().map(FieldPath::of_schema),
+                rule: rule.clone(),
+            }
         };
         let prepared = |(name, settings): (&String, _)| (name.clone(), CompiledSettings::new(settings));
         Self {
@@ -189,7 +199,7 @@ impl ConflictDetector {
         former.find_map(|name| {
             // No field has an empty name. So a check that looks at this name uses the document as a whole.
             let uses = |it: &&CompiledRule| {
-                it.rule.exclusive.as_deref() == Some(name) || it.reads_field(name) && !it.reads_field("")
+                it.rule.exclusive.is_some() && it.has_path_in(name) || it.reads_field(name) && !it.reads_field("")
             };
             Some((self.rules.iter().find(uses)?.rule.name.as_str(), name))
         })
@@ -425,8 +435,13 @@ fn are_equal(siblings: &[Sibling]) -> bool {
 }
 
 impl CompiledRule {
-    fn reads_field(&self, field: &str) -> bool {
-        self.check.as_ref().is_some_and(|check| check.as_ref().map_or(true, |check| check.reads_member("doc", field)))
+    pub(crate) fn reads_field(&self, field: &str) -> bool {
+        self.fields.as_ref().is_none_or(|fields| fields.contains(field))
+    }
+
+    /// True if the path in `exclusive` or `sum` starts with this field.
+    pub(crate) fn has_path_in(&self, field: &str) -> bool {
+        self.path.as_ref().is_some_and(|path| path.field() == Some(field))
     }
 
     /// Explains how a document breaks this rule. A rule whose evaluation fails counts as broken, with the error as the

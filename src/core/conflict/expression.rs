@@ -162,6 +162,21 @@ impl Expression {
         self.used_variables.contains(object) && reads_member(&self.tree, object, member)
     }
 
+    /// The members of the variable `object` that the expression reads. `None` if it uses the object as a whole.
+    pub fn members_of(&self, object: &str) -> Option<BTreeSet<String>> {
+        let is_object = |expression: &IdedExpr| matches!(&expression.expr, Expr::Ident(name) if name == object);
+        let mut members = BTreeSet::new();
+        let mut open = vec![&self.tree];
+        while let Some(expression) = open.pop() {
+            match &expression.expr {
+                _ if is_object(expression) => return None,
+                Expr::Select(select) if is_object(&select.operand) => _ = members.insert(select.field.clone()),
+                _ => open.extend(subexpressions(expression)),
+            }
+        }
+        Some(members)
+    }
+
     /// Evaluates the expression with these variables.
     pub fn evaluate(&self, variables: &Variables<'_>) -> Result<Json, String> {
         self.charge_budget(variables)?;

@@ -229,7 +229,15 @@ mod tests {
         let [newest, oldest] = values;
         let sibling = |value: Json, n: u64| {
             let replica = format!("worker-{n}/0a");
-            Sibling { value, dot: format!("{replica}:1"), replica, at: 100_000 - n * 30_000, base: None, no_base: None }
+            Sibling {
+                value,
+                dot: format!("{replica}:1"),
+                replica,
+                at: 100_000 - n * 30_000,
+                base: None,
+                no_base: None,
+                author: None,
+            }
         };
         let none = Map::new();
         let custom_resolvers = CustomResolvers::default();

@@ -19,6 +19,8 @@ pub const REPEATS: &str = "repeats";
 pub const LOCK_FENCES: &str = "lock_fences";
 /// The collection of the work that an operator should check after a partition.
 pub const PARTITION_FINDINGS: &str = "partition_findings";
+/// The collection of the notes that say who has made the writes of a node.
+pub const WRITE_AUTHORS: &str = "write_authors";
 /// The collection of the messages between workers and agents.
 pub const MAILBOXES: &str = "mailboxes";
 /// The collection of the replicated entries of the cache.
@@ -79,7 +81,7 @@ pub enum CollectionProperty {
 }
 
 /// The table of the built-in collections.
-pub static ALL: [BuiltinCollection; 27] = [
+pub static ALL: [BuiltinCollection; 28] = [
     row("advisor", Definitions, "`folkmoot conflicts advisor train`", &[System, AdminsOnly]),
     row("agents", Any, "`folkmoot agent …`", &[Bulk]),
     // A written entry would look new. The rule covers only the names that the cache itself uses.
@@ -119,6 +121,7 @@ pub static ALL: [BuiltinCollection; 27] = [
     row("tokens", Any, "`folkmoot token …`", &[System, AdminsOnly, OfCluster, OwnFields, Essential]),
     row("vms", Any, "`folkmoot vm …`", &[OwnDecisions, OwnFields, Bulk, Essential]),
     row("workers", Any, "`folkmoot worker …`", &[OwnFields, Bulk, Essential]),
+    row("write_authors", Never, "the history", &[System, AdminsOnly, Internal, OfCluster, PerNode, Essential]),
 ];
 
 /// The fields of a VM that say whether and where it runs. Its hosts write them, except for the last one.

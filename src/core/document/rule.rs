@@ -37,7 +37,7 @@ pub const RULES_MAX: usize = 64;
 pub const OVER_MANY_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 128;
 
-/// A condition that documents should meet. A violation is reported as a conflict.
+/// A condition that documents must meet. A violation that no node could refuse is reported as a conflict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rule {
@@ -55,9 +55,12 @@ pub struct Rule {
     /// The documents of another collection that the check can use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub over: Option<Over>,
-    /// A field that must have a different value in each document.
+    /// The path of a value that must differ in each document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exclusive: Option<String>,
+    /// With `false`, a write may break a rule about one document, which is then only reported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub enforce: Option<bool>,
 }
 
 /// The `over` clause of a schema's rule. It selects documents of another collection, counts them, and can add up one of
@@ -70,7 +73,7 @@ pub struct Over {
     /// The expression that selects the documents. It can use `item`, `item_id`, `doc` and `id`.
     #[serde(rename = "where")]
     pub condition: String,
-    /// The field to add up.
+    /// The path of the number to add up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sum: Option<String>,
 }
@@ -99,6 +102,16 @@ impl Rule {
         self.class.unwrap_or(by_form)
     }
 
+    /// True if a node refuses a write that breaks this rule.
+    pub fn refuses_writes(&self) -> bool {
+        self.check.is_some() && self.over.is_none() && self.enforce != Some(false)
+    }
+
+    /// The path in `exclusive` or `sum`.
+    pub fn path(&self) -> Option<&str> {
+        self.exclusive.as_deref().or_else(|| self.over.as_ref()?.sum.as_deref())
+    }
+
     fn check(&self) -> Result<(), String> {
         let name = &self.name;
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
@@ -108,6 +121,9 @@ impl Rule {
             (Some(text), None) => check_length("check", text)?,
             (None, Some(field)) if self.over.is_none() => check_field_name(field).map_err(|error| error.to_string())?,
             _ => return Err(format!("the rule `{name}` needs either `check` or `exclusive` (`over` needs `check`)")),
+        }
+        if self.enforce == Some(true) && !self.refuses_writes() {
+            return Err(format!("no node can enforce the rule `{name}`, because it spans documents: remove `enforce`"));
         }
         if let Some(over) = &self.over {
             check_collection(&over.collection).map_err(|error| error.to_string())?;

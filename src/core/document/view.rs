@@ -325,6 +325,7 @@ fn sibling(entry: &LiveEntry<'_>, value: Json, replica_table: &ReplicaTable) -> 
         at: entry.at.ms(),
         base: None,
         no_base: None,
+        author: None,
     }
 }
 

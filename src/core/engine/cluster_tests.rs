@@ -323,7 +323,7 @@ fn a_write_that_was_planned_without_the_lock_is_applied_as_planned() {
     let replica = &mut world.nodes[1].replica;
     assert!(replica.is_plan_current(&planned));
     let ops = replica.rebased_ops(planned);
-    replica.write_ops(&writes, ops, AwaitedDurability::Here, now).unwrap();
+    replica.write_ops(&writes, ops, None, AwaitedDurability::Here, now).unwrap();
     assert!(!replica.is_plan_current(&late));
     world.carry_out(1);
     world.settle();
@@ -344,7 +344,7 @@ fn a_batch_that_writes_a_document_twice_is_applied_after_another_write() {
     let replica = &mut world.nodes[0].replica;
     assert!(replica.is_plan_current(&planned));
     let ops = replica.rebased_ops(planned);
-    replica.write_ops(&twice, ops, AwaitedDurability::Here, now).unwrap();
+    replica.write_ops(&twice, ops, None, AwaitedDurability::Here, now).unwrap();
     world.carry_out(0);
     world.settle();
     for node in 0..2 {

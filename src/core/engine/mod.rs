@@ -93,6 +93,7 @@ pub use io::{DiskWriteId, Event, Input, LinkId, Liveness, Now, Output};
 pub use limits::Limits;
 pub use outbox::ReplicaStatistics;
 pub use replica::restore::{CheckpointContents, RestoringReplica};
+pub use replica::rules::BrokenRule;
 pub use replica::{Replica, housekeeping};
 pub use sync::flow_control::CatchUpProgress;
 pub use sync::iblt;

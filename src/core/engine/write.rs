@@ -26,6 +26,7 @@ use crate::document::draft::EditDrafts;
 use crate::document::plan::plan;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{Address, AddressError, Document, PlanError, PlannedOp, Planner, Schema, Write, reading};
+use crate::history::authors::{self, NoteSchedule};
 
 /// The reason why this node refused a local write, such as an edit that does not fit its document. Nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -304,11 +305,12 @@ pub(super) struct LocalWrites {
     tips: Arc<ChainTips>,
     /// Local writes must not grow the state beyond this size, see [`growth`].
     state_bytes_max: usize,
+    notes: NoteSchedule,
 }
 
 impl LocalWrites {
     pub fn new() -> Self {
-        Self { tips: Arc::default(), state_bytes_max: usize::MAX }
+        Self { tips: Arc::default(), state_bytes_max: usize::MAX, notes: NoteSchedule::default() }
     }
 
     pub fn limit_growth(&mut self, state_bytes_max: usize) {
@@ -396,6 +398,7 @@ impl LocalWrites {
         &mut self,
         writes: &[(Address, Write)],
         planned: Vec<(usize, PlannedOp)>,
+        author: Option<&str>,
         awaited: AwaitedDurability,
         cx: &mut DataContext<'_>,
     ) -> Result<u64, WriteError> {
@@ -411,12 +414,23 @@ impl LocalWrites {
             return Err(WriteError::ReplicaEnded);
         }
         growth::check(&planned, cx.state, self.room_bytes(cx.state))?;
-        self.commit(&planned, awaited, cx)
+        self.commit_as(author, &planned, awaited, cx)
+    }
+
+    /// Like [`Self::commit_as`], for a write of the node itself.
+    pub fn commit(
+        &mut self,
+        planned: &[(&Address, PlannedOp)],
+        awaited: AwaitedDurability,
+        cx: &mut DataContext<'_>,
+    ) -> Result<u64, WriteError> {
+        self.commit_as(None, planned, awaited, cx)
     }
 
     /// Gives the planned ops a timestamp, then applies and sends them as one transaction. Returns the last op's seq.
-    pub fn commit(
+    fn commit_as(
         &mut self,
+        author: Option<&str>,
         planned: &[(&Address, PlannedOp)],
         awaited: AwaitedDurability,
         cx: &mut DataContext<'_>,
@@ -431,6 +445,8 @@ impl LocalWrites {
         let replaced = latest_replaced(planned, cx);
         let at = cx.hybrid.stamp_after(replaced, cx.now.wall_ms);
         check_own_clock(cx);
+        let note = self.note_of_author(author, planned, at, cx);
+        let all = ops().chain(note.iter().map(|(address, op)| (address, op)));
         if is_large || !cx.open_batch.has_room_for(planned.len(), &cx.config.limits) {
             cx.link_context().flush_open_batch();
         }
@@ -440,7 +456,8 @@ impl LocalWrites {
             AwaitedDurability::NextCommit => cx.open_batch.hold_if_empty(cx.now.mono_us + NEXT_COMMIT_US),
             AwaitedDurability::Here | AwaitedDurability::Members => cx.open_batch.end_hold(),
         }
-        let seq = self.apply_own(planned, is_large, at, cx);
+        let seq = cx.state.clock().get(cx.own.slot) + planned.len() as u64;
+        self.apply_own(all, is_large, at, cx);
         if awaited == AwaitedDurability::Members {
             cx.open_batch.request_prompt_reports();
         }
@@ -451,16 +468,36 @@ impl LocalWrites {
         Ok(seq)
     }
 
-    fn apply_own(
+    /// The op that names the [author](authors) of this transaction, if it needs one.
+    fn note_of_author(
         &mut self,
+        author: Option<&str>,
         planned: &[(&Address, PlannedOp)],
+        at: HybridTime,
+        cx: &DataContext<'_>,
+    ) -> Option<(Address, PlannedOp)> {
+        let is_due = planned.iter().any(|(address, _)| authors::has_authors(address.collection()))
+            && cx.membership.members().is_gate_open(LEVEL_OF_0_6)
+            && self.notes.take_turn(author, at);
+        let address = is_due.then(|| authors::document_of_notes(&cx.own.id, at))?;
+        let key = authors::key_of_note(author);
+        // The note replaces the earlier one of the same author, so that the state has only a few.
+        let earlier = cx.state.document(address.as_str()).and_then(|notes| notes.cell(&key)).map(PlannedOp::removal_of);
+        Some((address, earlier.unwrap_or(PlannedOp { key, value: None, supersedes: Vec::new() })))
+    }
+
+    fn apply_own<'a>(
+        &mut self,
+        planned: impl Iterator<Item = (&'a Address, &'a PlannedOp)>,
         is_large: bool,
         at: HybridTime,
         cx: &mut DataContext<'_>,
-    ) -> u64 {
+    ) {
         let mut seq = cx.state.clock().get(cx.own.slot);
-        for (n, (address, op)) in planned.iter().enumerate() {
+        let mut planned = planned.peekable();
+        while let Some((address, op)) = planned.next() {
             seq += 1;
+            cx.out.statistics.ops_written += 1;
             let dot = Dot::new(cx.own.slot, seq);
             let op = OpRef {
                 document: address.as_str(),
@@ -474,7 +511,7 @@ impl LocalWrites {
             }
             cx.state.apply(dot, &op);
             cx.open_batch.push(dot, &op);
-            if is_large && n + 1 == planned.len() {
+            if is_large && planned.peek().is_none() {
                 cx.link_context().seal_open_batch(Some(&op));
             }
             if cx.config.planted(Mutant::TornTransaction) {
@@ -484,8 +521,6 @@ impl LocalWrites {
         }
         cx.state.advance_clock(cx.own.slot, seq);
         cx.arrivals.record_live(cx.own.slot, seq, at, cx.now);
-        cx.out.statistics.ops_written += planned.len() as u64;
-        seq
     }
 }
 

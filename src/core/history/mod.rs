@@ -5,4 +5,5 @@
 
 pub mod archive;
 pub mod audit;
+pub mod authors;
 pub mod ledger;

@@ -165,6 +165,11 @@ impl DataNode {
         Self { session: Some(Arc::new(session)), ..self.clone() }
     }
 
+    /// The sender of the request that this handle serves.
+    pub fn requester(&self) -> &Requester {
+        &self.requester
+    }
+
     pub(crate) fn with_requester(&self, requester: Requester) -> Self {
         Self { requester, ..self.clone() }
     }

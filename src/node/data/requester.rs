@@ -26,6 +26,10 @@ pub struct Requester {
     pub task_scopes: Option<Arc<[Scope]>>,
     /// The locks under which it writes.
     pub locks: Option<Arc<RequestLocks>>,
+    /// Its name in the history, such as `token ci.5f2a` or `user ada`.
+    pub author: Option<Arc<str>>,
+    /// True if it imports documents that are no backup, and so must keep the rules of their schemas.
+    pub imports_new_data: bool,
 }
 
 impl Requester {

@@ -10,6 +10,7 @@ use folkmoot_core::document::address::check_collection;
 use folkmoot_core::document::collections::TOKENS;
 use folkmoot_core::document::collections::{AllowedWrites, CollectionProperty};
 use folkmoot_core::document::{Address, Schema, builtin, collections};
+use folkmoot_core::engine::members::gate::LEVEL_OF_0_6;
 use folkmoot_core::engine::schemas::{ADVISOR, ADVISOR_MODEL, COLLECTION as SCHEMAS, DEFINITION, POLICIES};
 use folkmoot_fleet::write::DefinitionError::{Form, Invalid, Unusable};
 use folkmoot_fleet::write::{DefinitionError, Reserved};
@@ -73,11 +74,16 @@ pub(crate) fn check_schema_change(
     let Some(new) = fields.get(DEFINITION).and_then(|it| Schema::from_json(&it.to_string()).ok()) else {
         return Ok(());
     };
-    builtin::check_change(address.id(), &node.schema_of(address.id()), &new).map_err(|cause| WriteError::Definition {
+    let refuse = |cause: String| WriteError::Definition {
         index,
         address: address.clone(),
         error: Unusable(format!("is unchanged: {cause}")),
-    })
+    };
+    let has_enforce = new.rules.iter().any(|rule| rule.enforce.is_some());
+    if has_enforce && !node.inner.replica.read().members().is_gate_open(LEVEL_OF_0_6) {
+        return Err(refuse("older members could not read `enforce`. Upgrade all members first".to_owned()));
+    }
+    builtin::check_change(address.id(), &node.schema_of(address.id()), &new).map_err(|cause| refuse(cause.to_string()))
 }
 
 fn check_definition(

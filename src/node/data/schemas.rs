@@ -8,6 +8,7 @@ use folkmoot_core::conflict::variables::StepBudget;
 use folkmoot_core::conflict::{Conflict, ConflictDetector};
 use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::document::patch::text_bytes;
+use folkmoot_core::document::rule::Rule;
 use folkmoot_core::document::schema::{EMBEDDING_FIELDS, line_of};
 use folkmoot_core::document::{Address, DocumentView, Field, Schema, SchemaError, builtin, collections, path};
 use folkmoot_core::engine::schemas::{COLLECTION as SCHEMAS, DEFINITION, Origin};
@@ -87,7 +88,7 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
     builtin::check(collection, schema).map_err(|bad| error(line_of(text, &bad.field), bad.to_string()))?;
     // A name like `host,size` is nearly always a mistake: the index would be on one field with a comma in its name.
     let is_mistake = |name: &&String| {
-        !name.starts_with("doc[") && FieldPath::parse(name).field().is_some_and(|field| field.contains([',', '[']))
+        !name.starts_with("doc[") && FieldPath::of_schema(name).field().is_some_and(|field| field.contains([',', '[']))
     };
     if let Some(name) = schema.index.iter().find(is_mistake) {
         let cause = format!(
@@ -95,6 +96,9 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
              a field has this name, write doc[\"NAME\"]"
         );
         return Err(error(line_of(text, "index"), cause));
+    }
+    for path in schema.rules.iter().filter_map(Rule::path) {
+        FieldPath::parse(path).map_err(|bad| error(line_of(text, path), bad.to_string()))?;
     }
     if schema
         .embed

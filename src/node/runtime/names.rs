@@ -4,7 +4,7 @@
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::collections::CollectionProperty;
-use folkmoot_core::document::collections::IDEMPOTENCY;
+use folkmoot_core::document::collections::{IDEMPOTENCY, WRITE_AUTHORS};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::cache::is_copy;
 use folkmoot_fleet::repeats;
@@ -20,11 +20,11 @@ pub fn is_internal(name: &str) -> bool {
     CollectionProperty::Internal.holds_for(collection_of(name)) || is_copy(name)
 }
 
-/// True if the document with this name is the record of an idempotency key or of a client. No watch
-/// reports it.
-pub fn is_idempotency_record(name: &str) -> bool {
+/// True if the document with this name is a record about requests: of an idempotency key, of a client, or of
+/// authors. No watch reports it.
+pub fn is_request_record(name: &str) -> bool {
     let is_in = |collection| name.strip_prefix(collection).is_some_and(|rest: &str| rest.starts_with('/'));
-    is_in(IDEMPOTENCY) || is_in(repeats::COLLECTION)
+    is_in(IDEMPOTENCY) || is_in(repeats::COLLECTION) || is_in(WRITE_AUTHORS)
 }
 
 /// The name of a member, or the id of a node that is not a member.

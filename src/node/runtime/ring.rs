@@ -1,5 +1,9 @@
 //! The change feed of a node: a ring buffer with the names of the most recently changed documents, and notes about
 //! conflicts. Watches and background tasks read it, each from its own position.
+//!
+//! # Known limits
+//!
+//! - A watch reports a gap if its process is suspended for over a minute while 65,536 documents change.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +19,7 @@ use tokio::sync::watch as signal;
 use super::recent::{RecentChanges, RingCursor};
 use super::sources::DataSources;
 use super::watchers::WatcherIndex;
-use crate::runtime::names::{is_idempotency_record, is_internal};
+use crate::runtime::names::{is_internal, is_request_record};
 use crate::runtime::watchers::{RingFollower, WatchInterest, Watcher};
 
 /// The maximum number of watches that can be open at the same time.
@@ -134,7 +138,7 @@ impl ChangeRing {
         // Only its first entry can wake a watch, so do not visit each watch for each entry.
         let mut seen = BTreeSet::new();
         let by_collection = changed.chunk_by(|a, b| collection_of(a) == collection_of(b));
-        for names in by_collection.filter(|names| !is_idempotency_record(&names[0])) {
+        for names in by_collection.filter(|names| !is_request_record(&names[0])) {
             let collection = collection_of(&names[0]);
             let first = recent.newest() + 1;
             let searched = if names.len() > 1 && open.has_watcher_within(collection) { names } else { &names[..1] };

@@ -9,6 +9,7 @@ use axum::http::{HeaderMap, header};
 use folkmoot_contract::{AccessToken, ClientString};
 use folkmoot_node::Node;
 use folkmoot_node::cluster::access::{TOKENS_MAX, TokenRefusal};
+use folkmoot_system::users;
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use parking_lot::Mutex;
 
@@ -16,7 +17,7 @@ use super::host::{has_local_host, is_browser_without_site};
 use super::idempotency::TICKET_PATH;
 use super::problem::{Kind, Problem};
 use super::serve::Api;
-use super::via::Via;
+use super::via::Channel;
 
 /// With this prefix, browsers accept the cookie only from this host, and never from a neighbouring domain.
 pub(crate) const COOKIE: &str = "__Host-folkmoot";
@@ -38,14 +39,15 @@ pub(crate) enum Caller {
     /// The request has no token, or only a cookie that the node ignores. It may call only the public operations. The
     /// text is the error for the other operations.
     Anonymous(&'static str),
-    /// The request has no token, but comes through a trusted connection. It may do everything.
-    Trusted,
+    /// The request has no token, but comes through a trusted connection. It may do everything. The number is the
+    /// user of this host, if it is known.
+    Trusted(Option<u32>),
     Token(Arc<AccessToken>),
 }
 
 impl Caller {
     /// The limits of a token apply even on a trusted connection. So a program can try its token on a laptop.
-    pub fn of(api: &Api, via: Via, request: &Request) -> Result<Self, Problem> {
+    pub fn of(api: &Api, Channel { via, user, .. }: Channel, request: &Request) -> Result<Self, Problem> {
         let headers = request.headers();
         // A foreign page cannot add `Authorization`. But its requests use the browser's cookie and connection.
         if is_browser_without_site(headers) && !headers.contains_key(header::AUTHORIZATION) {
@@ -53,7 +55,7 @@ impl Caller {
         }
         if let Some(secret) = secret(headers)? {
             if api.loopback.accepts(via, secret) {
-                return Ok(Self::on_this_host(request));
+                return Ok(Self::on_this_host(user, request));
             }
             if ClientString::resembles(secret) {
                 let detail = "this is a client string, which belongs in FOLKMOOT_CONNECT. For the header, run `folkmoot \
@@ -74,24 +76,33 @@ impl Caller {
             return Ok(Self::Token(Arc::new(token)));
         }
         if api.options.insecure {
-            return Ok(Self::Trusted);
+            return Ok(Self::Trusted(user));
         }
         if !api.loopback.trusts(via) {
             return Ok(Self::Anonymous(api.loopback.refusal(via).unwrap_or(NEEDS_TOKEN)));
         }
-        Ok(Self::on_this_host(request))
+        Ok(Self::on_this_host(user, request))
     }
 
     /// A trusted user's proxy, browser or node may send a request in the name of somebody else.
-    fn on_this_host(request: &Request) -> Self {
+    fn on_this_host(user: Option<u32>, request: &Request) -> Self {
         if is_forwarded(request.headers()) {
             return Self::Anonymous(NEEDS_TOKEN);
         }
-        if has_local_host(request) { Self::Trusted } else { Self::Anonymous(OTHER_NAME) }
+        if has_local_host(request) { Self::Trusted(user) } else { Self::Anonymous(OTHER_NAME) }
     }
 
     pub fn token(&self) -> Option<&AccessToken> {
         if let Self::Token(token) = self { Some(token) } else { None }
+    }
+
+    /// Names the caller in the history.
+    pub fn author(&self) -> Option<Arc<str>> {
+        match self {
+            Self::Token(token) => Some(format!("token {}", token.id).into()),
+            Self::Trusted(Some(user)) => Some(format!("user {}", users::name_of(*user)).into()),
+            Self::Trusted(None) | Self::Anonymous(_) => None,
+        }
     }
 
     /// Names the caller in the audit. A client chooses `by` freely, so the id of its token says who really acted.

@@ -87,7 +87,7 @@ pub(crate) async fn gate(
 /// Finds the caller of a request that [`admit`] has passed.
 pub(crate) fn identify(api: &Api, channel: Channel, request: &Request) -> Result<Caller, Problem> {
     check_site(request.headers(), request.uri().path())?;
-    Caller::of(api, channel.via, request)
+    Caller::of(api, channel, request)
 }
 
 pub(crate) fn admit(api: &Api, channel: Channel, request: &Request) -> Result<(), Problem> {

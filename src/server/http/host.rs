@@ -185,7 +185,7 @@ mod tests {
         Hosts { is_open, insecure: false, configured, own: Some("worker-1".to_owned()) }
     }
 
-    const LOOPBACK: Channel = Channel { via: Via::Loopback, is_tls: false, remote: None };
+    const LOOPBACK: Channel = Channel { via: Via::Loopback, is_tls: false, remote: None, user: None };
 
     fn request(host: &str, origin: Option<&str>) -> Request<()> {
         let mut request = Request::get("/v1/peers").header(header::HOST, host).body(()).unwrap();
@@ -198,17 +198,19 @@ mod tests {
     }
 
     fn ask_with_tls(host: &str, origin: Option<&str>) -> Option<Kind> {
-        let channel = Channel { via: Via::Network, is_tls: true, remote: None };
+        let channel = Channel { via: Via::Network, is_tls: true, remote: None, user: None };
         hosts(true).check(channel, &request(host, origin)).err().map(|problem| problem.kind())
     }
 
     #[test]
     fn plain_http_from_the_network_needs_the_insecure_setting() {
-        let network = Channel { via: Via::Network, is_tls: false, remote: None };
+        let network = Channel { via: Via::Network, is_tls: false, remote: None, user: None };
         let plain = request("localhost", None);
         assert_eq!(hosts(true).check(network, &plain).unwrap_err().kind(), Kind::TlsRequired);
         assert!(Hosts { insecure: true, ..hosts(true) }.check(network, &plain).is_ok());
-        assert!(hosts(true).check(Channel { via: Via::Socket, is_tls: false, remote: None }, &plain).is_ok());
+        assert!(
+            hosts(true).check(Channel { via: Via::Socket, is_tls: false, remote: None, user: None }, &plain).is_ok()
+        );
     }
 
     #[test]

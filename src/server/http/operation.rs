@@ -633,7 +633,8 @@ impl Operation {
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;
         let is_under_lock = locks.is_some();
-        let node = with_requester(&api.node, Requester { locks, ..caller.requester() });
+        let author = if self.method == Method::GET { None } else { caller.author() };
+        let node = with_requester(&api.node, Requester { locks, author, ..caller.requester() });
         let confirming = is_under_lock.then(|| Box::new(node.data().clone()));
         let node = if self.hands_over && has_clock { with_session(&node, clock.clone()) } else { node };
         let headers = parts.headers;

@@ -50,7 +50,7 @@ impl Permission {
     pub fn check(self, caller: &Caller, names: &[String]) -> Result<(), Problem> {
         let Self::Needs(role, subject) = self else { return Ok(()) };
         let token = match caller {
-            Caller::Trusted => return Ok(()),
+            Caller::Trusted(_) => return Ok(()),
             Caller::Anonymous(reason) => return Err(needs_token(reason)),
             Caller::Token(token) => token,
         };
@@ -106,7 +106,7 @@ impl Caller {
     pub fn requester(&self) -> Requester {
         let scopes = self.token().and_then(|token| token.collections.as_deref());
         let task_scopes = scopes.filter(|_| !self.has_collection(tasks::COLLECTION)).map(Into::into);
-        Requester { task_scopes, locks: None }
+        Requester { task_scopes, ..Requester::default() }
     }
 
     /// The handle through which a subscription of this caller reads documents.
@@ -149,7 +149,7 @@ impl Caller {
     fn allows(&self, start: &str, is_in: impl Fn(&Scope) -> bool) -> bool {
         match self {
             Self::Anonymous(_) => false,
-            Self::Trusted => true,
+            Self::Trusted(_) => true,
             Self::Token(token) if token.role == Role::Admin => true,
             Self::Token(token) => {
                 start.split_once('/').is_some_and(|(collection, _)| !is_system(collection))

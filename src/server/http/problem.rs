@@ -323,7 +323,9 @@ impl From<WriteError> for Problem {
             | WriteError::TaskField { .. }
             | WriteError::GateClosed { .. }
             | WriteError::UnknownClock { .. }
+            | WriteError::PathAsField { .. }
             | WriteError::Unrelated { .. } => Self::new(Kind::DoesNotFit, said),
+            WriteError::BreaksRule { rule, .. } => Self::new(Kind::DoesNotFit, said).with("rule", rule),
             WriteError::Definition { address, error, .. } => of_definition(address.collection(), &error, said),
             WriteError::Broken(broken) => broken.into(),
             WriteError::Busy { .. } => advised(Kind::Busy, "try again"),

@@ -25,6 +25,7 @@ pub(crate) struct Stream {
     pub transport: Transport,
     via: Via,
     remote: Option<IpAddr>,
+    user: Option<u32>,
     /// It is set when the TLS handshake is complete.
     session: OnceLock<Mutex<Box<ServerConnection>>>,
 }
@@ -52,21 +53,23 @@ impl Stream {
         let _ = socket.set_nodelay(true);
         let via = socket.local_addr().map_or(Via::Network, |local| via(local.ip(), peer.ip()));
         let remote = (via == Via::Network).then(|| peer.ip().to_canonical());
-        Self { transport: Transport::Tcp(socket), via, remote, session: OnceLock::new() }
+        Self { transport: Transport::Tcp(socket), via, remote, user: None, session: OnceLock::new() }
     }
 
     /// Looks up the user of a connection over loopback. Fails if this process has no file descriptor left.
     pub fn with_user(mut self) -> io::Result<Self> {
-        if let (Transport::Tcp(socket), Via::Loopback) = (&self.transport, self.via)
-            && users::of_peer(socket)?.is_some_and(users::is_own_or_root)
-        {
-            self.via = Via::OwnUser;
+        if let (Transport::Tcp(socket), Via::Loopback) = (&self.transport, self.via) {
+            self.user = users::of_peer(socket)?;
+            if self.user.is_some_and(users::is_own_or_root) {
+                self.via = Via::OwnUser;
+            }
         }
         Ok(self)
     }
 
     pub fn unix(socket: UnixStream) -> Self {
-        Self { transport: Transport::Unix(socket), via: Via::Socket, remote: None, session: OnceLock::new() }
+        let user = socket.peer_cred().ok().map(|peer| peer.uid());
+        Self { transport: Transport::Unix(socket), via: Via::Socket, remote: None, user, session: OnceLock::new() }
     }
 
     /// Waits for the first byte. If it starts a TLS handshake, returns the address that the client connected to.
@@ -86,7 +89,7 @@ impl Stream {
     }
 
     pub fn channel(&self) -> Channel {
-        Channel { via: self.via, is_tls: self.session.get().is_some(), remote: self.remote }
+        Channel { via: self.via, is_tls: self.session.get().is_some(), remote: self.remote, user: self.user }
     }
 
     /// Reads at most `wanted` bytes into `buf`, and returns their number. Returns 0 at the end of the stream.

@@ -20,4 +20,6 @@ pub(crate) struct Channel {
     pub is_tls: bool,
     /// The address of the client, if the connection comes from the network.
     pub remote: Option<std::net::IpAddr>,
+    /// The user of this host at the other end, if it is known.
+    pub user: Option<u32>,
 }

@@ -103,6 +103,8 @@ fn index_of(error: &WriteError) -> Option<usize> {
         | WriteError::GateClosed { index, .. }
         | WriteError::UnknownClock { index, .. }
         | WriteError::Unrelated { index, .. }
+        | WriteError::BreaksRule { index, .. }
+        | WriteError::PathAsField { index, .. }
         | WriteError::NotDeleted { index, .. }
         | WriteError::Definition { index, .. }
         | WriteError::Runs { index, .. }

@@ -117,7 +117,7 @@ async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::ConflictPage>
         false => !req.node.conflicts().wait_until_current(DETECTION_WAIT).await,
     };
     let converted = |(items, next): (Vec<Conflict>, _)| (items.into_iter().map(Into::into).collect(), next);
-    let (items, next) = match req.params.text(&STATUS) {
+    let (mut items, next) = match req.params.text(&STATUS) {
         Some(RESOLVED) => {
             req.caller.check_document(&format!("{NOTES}/"))?;
             list_resolved_where(req.node.data(), |name| req.caller.has_document(name), &filter, limit)
@@ -125,6 +125,7 @@ async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::ConflictPage>
         Some(WAITING) => converted(list_waiting(&req, &filter, limit)),
         _ => converted(list_conflicts_where(req.node.data(), |sources| req.caller.may_see(sources), &filter, limit)),
     };
+    req.node.history().add_authors(&mut items);
     Ok(folkmoot_contract::ConflictPage { items, next, behind })
 }
 
@@ -149,7 +150,9 @@ fn list_waiting(req: &ApiRequest, filter: &ConflictFilter, limit: usize) -> (Vec
 
 async fn read(req: ApiRequest) -> HandlerResult<folkmoot_contract::Conflict> {
     req.node.conflicts().wait_until_current(DETECTION_WAIT).await;
-    Ok(folkmoot_contract::Conflict::from(named(&req)?))
+    let mut conflict = folkmoot_contract::Conflict::from(named(&req)?);
+    req.node.history().add_authors(std::slice::from_mut(&mut conflict));
+    Ok(conflict)
 }
 
 /// The conflict that the path names, if the caller may see it.

@@ -322,7 +322,7 @@ mod tests {
     fn subject(node: Node) -> Subject {
         Subject {
             node,
-            caller: Caller::Trusted,
+            caller: Caller::Trusted(None),
             prefix: "jobs/".to_owned(),
             extras: WatchExtras::default(),
             interest: None,

@@ -48,7 +48,7 @@ async fn every_resolver_gives_the_same_result_in_reads_and_lists_on_all_nodes() 
     let documents: Vec<String> = cases.iter().map(|(resolver, ..)| format!("{resolver}/1")).collect();
     for ((resolver, answer, before, west, east, ..), document) in cases.iter().zip(&documents) {
         let rule = if *resolver == "rollback" {
-            "[[rules]]\nname = \"small\"\nclass = \"invariant\"\ncheck = \"doc.f <= 10\"\n"
+            "[[rules]]\nname = \"small\"\nclass = \"invariant\"\ncheck = \"doc.f <= 10\"\nenforce = false\n"
         } else {
             ""
         };

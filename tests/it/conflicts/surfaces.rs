@@ -327,7 +327,8 @@ async fn a_conflict_is_shown_and_resolved_by_its_document_and_a_number_or_a_host
     let east = name(EAST).await;
     let shown = world.cli(&["conflicts", "show", "things/1"]).await;
     let rows = shown.ok().lines().map(|line| Vec::from_iter(line.split_whitespace()));
-    let values = rows.filter(|row| row.len() == 4 && row[2].ends_with('Z')).map(|row| [row[0], row[1], row[3]]);
+    let values = rows.filter(|row| matches!(row[..], [_, _, .., time, _] if time.ends_with('Z')));
+    let values = values.map(|row| [row[0], row[1], row[row.len() - 1]]);
     assert_eq!(Vec::from_iter(values), [["1", &east, "3"], ["2", &west, "9"]], "{}", shown.ok());
 
     world.cli(&["conflicts", "resolve", "things/1", "--choose", "3"]).await.failed(2);

@@ -66,8 +66,11 @@ async fn concurrent_writes_are_marked_and_no_overruled_value_is_missing() {
     assert_eq!(each(&all, "overruled"), json!([null, null, null, null, lost, null]));
     assert_eq!(each(&all, "name"), each(&versions(east, "apps/a", 6).await, "name"));
     let printed = west.cli(&["history", "apps/a"]).await;
-    for text in ["changed by node-1, concurrently with node-0", r#"state: node-1 wrote "stopped", which was overruled"#]
-    {
+    for text in [
+        "changed by node-1 (user ",
+        "), concurrently with node-0",
+        r#"state: node-1 wrote "stopped", which was overruled"#,
+    ] {
         assert!(printed.ok().contains(text), "{printed:?}");
     }
     // A page sees the writes of other pages.

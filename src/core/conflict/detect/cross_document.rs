@@ -13,6 +13,7 @@ use crate::conflict::detector::{CompiledRule, ConflictDetector, document_variabl
 use crate::conflict::expression::{Expression, shortened};
 use crate::conflict::variables::{STEPS_MAX, StepBudget};
 use crate::document::address::collection_of;
+use crate::document::field_path::FieldPath;
 use crate::document::rule::{Over, Rule};
 
 type DocumentFields = Map<String, Json>;
@@ -190,12 +191,12 @@ fn is_field_read(detectors: &BTreeMap<Box<str>, Arc<ConflictDetector>>, collecti
     let uses = |expression: &Option<Result<Expression, String>>, object: &str| {
         expression.as_ref().is_some_and(|parsed| parsed.as_ref().is_ok_and(|it| it.reads_member(object, field)))
     };
-    let reads = |own: &str, CompiledRule { rule, check, condition }: &CompiledRule| match &rule.over {
+    let reads = |own: &str, ready @ CompiledRule { rule, check, condition, .. }: &CompiledRule| match &rule.over {
         Some(over) => {
             own == collection && (uses(check, "doc") || uses(condition, "doc"))
-                || over.collection == collection && (over.sum.as_deref() == Some(field) || uses(condition, "item"))
+                || over.collection == collection && (ready.has_path_in(field) || uses(condition, "item"))
         }
-        None => own == collection && rule.exclusive.as_deref() == Some(field),
+        None => own == collection && ready.has_path_in(field),
     };
     detectors.iter().any(|(own, detector)| detector.rules().iter().any(|ready| reads(own, ready)))
 }
@@ -244,7 +245,8 @@ fn check_collection_rules<'a>(
 }
 
 fn check_exclusive_rule(rule: &Rule, field: &str, collection: &CollectionCopy, found: &mut ViolationCollector) {
-    let claims = collection.iter().filter_map(|(name, fields)| Some((key(fields.get(field))?, name)));
+    let path = FieldPath::of_schema(field);
+    let claims = collection.iter().filter_map(|(name, fields)| Some((key(path.get(&fields))?, name)));
     let mut claims = Vec::from_iter(claims);
     claims.sort_unstable();
     for claims in claims.chunk_by(|a, b| a.0 == b.0) {
@@ -272,8 +274,8 @@ fn check_aggregate_rule(
     spent: &StepBudget,
     found: &mut ViolationCollector,
 ) -> Result<(), String> {
-    let summed = |item: &DocumentFields| match &over.sum {
-        Some(field) => item.get(field).and_then(Json::as_f64).unwrap_or(0.0),
+    let summed = |item: &DocumentFields| match &ready.path {
+        Some(path) => path.get(item).and_then(Json::as_f64).unwrap_or(0.0),
         None => 0.0,
     };
     let joined = EquiJoin::of(&over.condition);

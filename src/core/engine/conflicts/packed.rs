@@ -241,7 +241,7 @@ impl<'a> ListedConflict<'a> {
         let value = read_json(r.slice()?)?;
         let base = r.optional_slice()?.map(read_json).transpose()?;
         let no_base: Option<NoBase> = r.optional_slice()?.map(read_json).transpose()?;
-        Ok(Sibling { value, dot, replica, at, base, no_base })
+        Ok(Sibling { value, dot, replica, at, base, no_base, author: None })
     }
 }
 
@@ -318,7 +318,7 @@ impl ConflictPacker {
     }
 
     fn write_sibling(&mut self, w: &mut ByteWriter, sibling: &Sibling) {
-        let Sibling { value, dot, replica, at, base, no_base } = sibling;
+        let Sibling { value, dot, replica, at, base, no_base, author: _ } = sibling;
         // The statements of knowledge have siblings whose dots are other texts.
         let digits = dot.strip_prefix(replica.as_str()).and_then(|rest| rest.strip_prefix(':'));
         let seq = digits.filter(|digits| !digits.starts_with(['0', '+'])).and_then(|digits| digits.parse().ok());
@@ -398,7 +398,15 @@ mod tests {
 
     fn sibling(value: Json, replica: &str, seq: u64) -> Sibling {
         let dot = format!("{replica}:{seq}");
-        Sibling { value, dot, replica: replica.to_owned(), at: 1_800_000_000_000, base: None, no_base: None }
+        Sibling {
+            value,
+            dot,
+            replica: replica.to_owned(),
+            at: 1_800_000_000_000,
+            base: None,
+            no_base: None,
+            author: None,
+        }
     }
 
     fn settled() -> Conflict {

@@ -9,6 +9,7 @@
 //! | | |
 //! |---|---|
 //! | `lend` | the context of each part |
+//! | `rules` | checks a planned write against the rules of its schema |
 //! | `links` | links and their messages |
 //! | `writes`, `housekeeping` | the writes of clients; the writes that a node makes by itself |
 //! | `changes` | what follows a change of documents, also in the join of a catch-up |
@@ -26,6 +27,7 @@ mod lend;
 mod links;
 mod past;
 pub(super) mod restore;
+pub(super) mod rules;
 mod unsent;
 mod writes;
 

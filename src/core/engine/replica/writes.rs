@@ -39,7 +39,7 @@ impl Replica {
         now: Now,
     ) -> Result<Written, WriteError> {
         let planned = self.plan_ops(writes, drafts, now)?;
-        self.write_ops(writes, planned, awaited, now)
+        self.write_ops(writes, planned, None, awaited, now)
     }
 
     /// The first half of [`Replica::write_drafted`], for a caller that inspects the ops before it passes them to
@@ -62,11 +62,15 @@ impl Replica {
     /// A document as readers would see it after its planned ops, each of which comes with its position in the
     /// transaction. `None` if the document would not exist.
     pub fn view_after(&self, name: &str, ops: &[(usize, &PlannedOp)]) -> Option<DocumentView> {
+        self.documents().view_uncached(name, &self.document_after(name, ops))
+    }
+
+    pub(super) fn document_after(&self, name: &str, ops: &[(usize, &PlannedOp)]) -> Document {
         let mut document = self.state.document(name).cloned().unwrap_or_default();
         for (position, op) in ops {
             op.apply_to_copy(&mut document, Dot::new(self.own.slot, self.own_seq() + 1 + *position as u64));
         }
-        self.documents().view_uncached(name, &document)
+        document
     }
 
     /// Runs `write`, which makes several transactions. Each sees the earlier ones, and each can fail alone. No commit
@@ -79,11 +83,13 @@ impl Replica {
         result
     }
 
-    /// Applies the planned ops of `writes`. The replica must not have changed since [`Replica::plan_ops`].
+    /// Applies the planned ops of `writes`. The replica must not have changed since [`Replica::plan_ops`]. The history
+    /// will name `author`.
     pub fn write_ops(
         &mut self,
         writes: &[(Address, Write)],
         planned: Vec<(usize, PlannedOp)>,
+        author: Option<&str>,
         awaited: AwaitedDurability,
         now: Now,
     ) -> Result<Written, WriteError> {
@@ -91,7 +97,7 @@ impl Replica {
         if planned.is_empty() {
             return Ok(Written { seq: None, put_as_edit });
         }
-        let seq = self.writes.commit_all(writes, planned, awaited, &mut lend!(data, self, now))?;
+        let seq = self.writes.commit_all(writes, planned, author, awaited, &mut lend!(data, self, now))?;
         self.finish_step(now);
         Ok(Written { seq: Some(seq), put_as_edit })
     }

@@ -15,11 +15,13 @@
 //! | [`store`] | the segments of a node, and new ops on their way into a segment |
 //! | [`view`], [`base`] | reading the past; making a base |
 //! | [`timeline`] | reading all versions of a busy document |
+//! | [`authors`] | finding who has made a write |
 //! | [`concurrency`] | finding the writes of a document that had not seen each other |
 //! | [`upkeep`] | when to merge segments, make a base, or delete old history |
 //! | [`throttle`] | pauses in long work |
 //! | [`exchange`] | fetching missing ops from peers |
 
+mod authors;
 mod base;
 mod concurrency;
 mod coverage;
@@ -36,6 +38,7 @@ mod timeline;
 mod upkeep;
 mod view;
 
+pub use authors::Authors;
 pub use base::LiveStateSnapshot;
 pub use concurrency::{ConcurrentWrites, competes};
 pub use exchange::{ExchangeOutput, HistoryExchange};

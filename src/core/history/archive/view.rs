@@ -74,6 +74,8 @@ pub struct ArchivedChange {
     pub document: String,
     /// The replica that made the change.
     pub writer: ReplicaId,
+    /// The seq of one of its ops.
+    pub seq: u64,
 }
 
 impl ArchiveView {
@@ -267,10 +269,11 @@ impl ArchiveView {
         while let Some((document, mut ops)) = merge.next_document()? {
             ops.retain(|op| range.contains(&op.entry.at) && self.live.clock.covers(op.entry.dot));
             self.live.omitted.remove_ops(document, &mut ops, |_, _| ());
-            let changed = |(at, slot)| ArchivedChange {
+            let changed = |(at, dot): (_, Dot)| ArchivedChange {
                 at,
                 document: document.to_owned(),
-                writer: *self.replica_table().id(slot),
+                writer: *self.replica_table().id(dot.slot()),
+                seq: dot.seq(),
             };
             changes.extend(writes_of(&mut ops).map(changed));
             if changes.len() > trim_at {
@@ -294,7 +297,7 @@ impl ArchiveView {
     ) -> Result<Vec<ArchivedChange>> {
         let mut segments = self.segments_within(&range);
         segments.sort_by_key(|segment| Reverse(segment.index.latest));
-        let mut newest = BTreeMap::<(HybridTime, String), BTreeSet<ReplicaId>>::new();
+        let mut newest = BTreeMap::<(HybridTime, String), BTreeMap<ReplicaId, u64>>::new();
         for segment in segments {
             if segment.index.latest < *range.start() {
                 break;
@@ -303,8 +306,9 @@ impl ArchiveView {
             while let Some((document, mut ops)) = merge.next_document()? {
                 ops.retain(|op| range.contains(&op.entry.at) && self.live.clock.covers(op.entry.dot));
                 self.live.omitted.remove_ops(document, &mut ops, |_, _| ());
-                for (at, slot) in writes_of(&mut ops).filter(|(at, _)| is_wanted(*at, document)) {
-                    newest.entry((at, document.to_owned())).or_default().insert(*self.replica_table().id(slot));
+                for (at, dot) in writes_of(&mut ops).filter(|(at, _)| is_wanted(*at, document)) {
+                    let writer = *self.replica_table().id(dot.slot());
+                    newest.entry((at, document.to_owned())).or_default().insert(writer, dot.seq());
                     if newest.len() > limit
                         && let Some(((dropped, _), _)) = newest.pop_first()
                     {
@@ -314,7 +318,7 @@ impl ArchiveView {
             }
         }
         let changes = newest.into_iter().rev().flat_map(|((at, document), writers)| {
-            writers.into_iter().map(move |writer| ArchivedChange { at, document: document.clone(), writer })
+            writers.into_iter().map(move |(writer, seq)| ArchivedChange { at, document: document.clone(), writer, seq })
         });
         Ok(changes.collect())
     }
@@ -382,16 +386,17 @@ pub(super) fn exact_from(base: Option<&Arc<Segment>>) -> HybridTime {
     base.map_or(HybridTime(0), |base| base.summary.exact_from)
 }
 
-/// The stamps and the writers of the transactions on one document. Leaves out the cleanups, such as the one after an
+/// The stamp and one dot of each of the transactions on one document. Leaves out the cleanups, such as the one after an
 /// expiry, because readers see no change.
-fn writes_of(ops: &mut [PastOp<'_>]) -> impl Iterator<Item = (HybridTime, Slot)> {
+fn writes_of(ops: &mut [PastOp<'_>]) -> impl Iterator<Item = (HybridTime, Dot)> {
     let write = |op: &PastOp<'_>| (op.entry.at, op.entry.dot.slot());
     let is_cleanup = |ops: &[PastOp<'_>]| {
         ops.iter().all(|op| op.entry.value.is_none() || is_removed_shares(op.key))
             && (ops.iter().any(|op| op.key == MARK_KEY) || ops.iter().all(|op| is_removed_shares(op.key)))
     };
     ops.sort_unstable_by_key(write);
-    ops.chunk_by(move |a, b| write(a) == write(b)).filter(move |ops| !is_cleanup(ops)).map(move |ops| write(&ops[0]))
+    let writes = ops.chunk_by(move |a, b| write(a) == write(b)).filter(move |ops| !is_cleanup(ops));
+    writes.map(|ops| (ops[0].entry.at, ops[0].entry.dot))
 }
 
 /// Sorts the changes. If there are enough for a page, narrows them and `range` to this page.

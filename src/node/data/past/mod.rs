@@ -4,8 +4,10 @@
 //! compares two states. `future_stamps` finds writes whose stamps are wrong. `versions` follows the changes through
 //! time. `request` checks a restore, `target` decides how far a document can go back, and `restore` writes the result.
 //! All reads use today's schemas and policies. `recent` lists the latest changes of all documents, and
-//! `overruled` finds the values of a version that lost against a concurrent write.
+//! `overruled` finds the values of a version that lost against a concurrent write. `authors` says who has made a
+//! write.
 
+mod authors;
 mod diff;
 mod error;
 mod future_stamps;

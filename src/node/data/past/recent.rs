@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use folkmoot_contract::{DocumentDiff, RecentChange, RecentChanges, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::history::archive::{ArchiveView, ArchivedChange, Selection};
+use folkmoot_core::history::archive::{ArchiveView, ArchivedChange, Authors, Selection};
 use folkmoot_fleet::{capacity, services, tasks, vms, workers};
 
+use super::authors::authors_of;
 use super::versions::previous_stamp;
 use super::{Moment, PAGE_BYTES_MAX, PastError, weight_of_value};
 use crate::History;
@@ -41,6 +42,7 @@ impl History {
         block_in_place(|| {
             let changes = view.newest_changes(selection, from..=until, is_wanted, limit.saturating_add(1))?;
             let mut items = Vec::new();
+            let mut authors = Authors::new(&view);
             let mut bytes = 0;
             let mut last = None;
             let began = Instant::now();
@@ -49,7 +51,7 @@ impl History {
                     return Ok(RecentChanges { items, next: last, coverage });
                 }
                 last = Some(format!("{},{}", Time(writes[0].at), writes[0].document));
-                let Some(change) = self.change(&view, writes, selection.exact)? else { continue };
+                let Some(change) = self.change(&view, &mut authors, writes, selection.exact)? else { continue };
                 let values = change.diff.fields.iter().flat_map(|field| field.before.iter().chain(&field.after));
                 bytes += values.map(weight_of_value).sum::<usize>();
                 items.push(change);
@@ -62,6 +64,7 @@ impl History {
     fn change(
         &self,
         view: &ArchiveView,
+        authors: &mut Authors<'_>,
         writes: &[ArchivedChange],
         is_named: bool,
     ) -> Result<Option<RecentChange>, PastError> {
@@ -77,7 +80,8 @@ impl History {
         };
         let diff = DocumentDiff::between(document, fields_at(previous_stamp(*at))?.as_ref(), fields_at(*at)?.as_ref());
         let by = sorted_member_names(&self.node.inner.replica.read(), writes.iter().map(|write| write.writer.node));
-        Ok(diff.map(|diff| RecentChange { at: Time(*at), by, diff }))
+        let authors = authors_of(authors, writes)?;
+        Ok(diff.map(|diff| RecentChange { at: Time(*at), by, authors, diff }))
     }
 }
 

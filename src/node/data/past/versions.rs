@@ -9,11 +9,12 @@ use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::expiry::MARK_KEY;
 use folkmoot_core::document::view::EXISTENCE_KEY;
 use folkmoot_core::document::{Address, Document, EntryRef};
-use folkmoot_core::history::archive::{ArchiveView, ArchivedChange, DocumentTimeline, Selection};
+use folkmoot_core::history::archive::{ArchiveView, ArchivedChange, Authors, DocumentTimeline, Selection};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use serde_json::{Map, Value};
 
+use super::authors::authors_of;
 use super::future_stamps::mark_future_writes_in_base;
 use super::overruled::{Rivals, overruled_values};
 use super::state::resolve_past;
@@ -80,6 +81,7 @@ impl History {
         let mut shown = resolve_past(&self.node, name, &document).map(|resolved| resolved.view);
         let concurrent = view.concurrent_writes(name, changes.last().map_or(LAST, |oldest| oldest.at))?;
         let mut rivals = Rivals::default();
+        let mut known_authors = Authors::new(view);
         let mut bytes = 0;
         let versions = Vec::from_iter(changes.chunk_by(|a, b| a.at == b.at));
         let mut read = VecDeque::new();
@@ -114,8 +116,9 @@ impl History {
             let mut concurrent_with = sorted_member_names(&replica, others);
             drop(replica);
             concurrent_with.dedup();
+            let authors = authors_of(&mut known_authors, writes)?;
             let version = plain_version(view, at, fields, diff);
-            page.items.push(DocumentVersion { by, written, concurrent_with, overruled, ..version });
+            page.items.push(DocumentVersion { by, authors, written, concurrent_with, overruled, ..version });
             if bytes >= PAGE_BYTES_MAX {
                 break;
             }
@@ -174,6 +177,7 @@ fn plain_version(
         at: Time(at),
         name: Time(at).version_name(),
         by: Vec::new(),
+        authors: Vec::new(),
         fields,
         diff,
         written: None,

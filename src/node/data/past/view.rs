@@ -74,9 +74,16 @@ impl History {
             return Ok(view);
         }
         let (reader, fetched) = oneshot::channel();
-        let _ = requests.try_send(HistoryThreadRequest::Fetch(reader));
+        let _ = requests.try_send(HistoryThreadRequest::Fetch(from, reader));
         let _ = tokio::time::timeout(READ_WAIT, fetched).await;
         block_in_place(|| archive.view(live))
+    }
+
+    /// What this node's own history has now. It waits for nothing.
+    pub(super) fn local_view(&self) -> Option<ArchiveView> {
+        let archive = &self.node.inner.io.history.archive;
+        let live = archive.keeps_history().then(|| self.node.inner.replica.read().live_state_info())?;
+        block_in_place(|| archive.view(live)).ok()
     }
 
     /// Waits up to `wait` until this node has all ops of the reachable members with stamps up to `at`. Returns the

@@ -5,7 +5,7 @@
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::draft::EditDrafts;
-use folkmoot_core::document::{Address, Document, Edit, Field, PlanError, Write};
+use folkmoot_core::document::{Address, Document, Edit, Field, PlanError, PlannedOp, Write};
 use folkmoot_core::engine::write::{PlannedWrite, Written};
 use folkmoot_core::engine::{Now, Replica};
 use rustc_hash::FxHashMap;
@@ -15,6 +15,7 @@ use super::checks::{admit, check_disk_space, check_under_lock, check_vm_deletion
 use super::durability::awaited;
 use super::group::{self, GroupCommitOutcome};
 use super::protection::check_ops;
+use super::rules::{check_counter_names, check_rules};
 use super::{DocumentWrite, Durability, Missing, WriteBody, WriteError, WriteOrigin};
 use crate::SessionToken;
 use crate::data::plan::{DocumentBeforeWrite, EarlierInTransaction, to_engine_write};
@@ -250,7 +251,7 @@ impl DataNode {
                 return Ok(false);
             }
             let ops = replica.rebased_ops(*planned);
-            check_ops(&self.requester, replica, transaction, &ops).map(|()| true)
+            self.check_plan(replica, transaction, &ops).map(|()| true)
         })?
     }
 
@@ -306,8 +307,9 @@ impl DataNode {
             PlanSource::Ready(resolved, planned) => (resolved, Ok(replica.rebased_ops(*planned))),
         };
         let planned = planned.map_err(|error| WriteError::of(resolved, error))?;
-        check_ops(&self.requester, replica, transaction, &planned)?;
-        let written = replica.write_ops(resolved, planned, awaited(transaction.durability), now);
+        self.check_plan(replica, transaction, &planned)?;
+        let author = self.requester.author.as_deref().filter(|_| transaction.origin != WriteOrigin::Upkeep);
+        let written = replica.write_ops(resolved, planned, author, awaited(transaction.durability), now);
         let Written { mut seq, put_as_edit } = written.map_err(|error| WriteError::of(resolved, error))?;
         if let Some(locks) = locks {
             locks.on_applied(seq.is_some());
@@ -334,6 +336,17 @@ impl DataNode {
             None => ops = replica.state().clock().clone(),
         }
         Ok(AppliedTransaction { seq, ops, token, put_as_edit })
+    }
+
+    fn check_plan(
+        &self,
+        replica: &Replica,
+        transaction: &Transaction,
+        ops: &[(usize, PlannedOp)],
+    ) -> Result<(), WriteError> {
+        check_ops(&self.requester, replica, transaction, ops)?;
+        check_counter_names(replica, &transaction.writes)?;
+        check_rules(&self.requester, replica, transaction, ops)
     }
 
     /// The size of the documents that the writes change. Also returns true if one of their schemas declares a field of

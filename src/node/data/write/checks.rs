@@ -22,6 +22,8 @@
 //! | | it changes a task's `attempts` or `offline`, or sets `offline` too early | all but `Client` and `Forced` |
 //! | | it lets a task wait for one that the requester may not read | `Upkeep` |
 //! | | it creates a built-in document without a built-in field | all but `Client` and `Forced` |
+//! | `check_counter_names` | it starts a counter whose name is a path into another field | |
+//! | `check_rules` | it breaks a rule of the schema about one document | restores, and the node's own writes |
 //!
 //! Then the engine checks its fences, the size and the memory budget. A [sweep](folkmoot_fleet::upkeep::sweep) only
 //! removes, so it needs only the checks of the node itself.

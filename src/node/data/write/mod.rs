@@ -6,6 +6,7 @@
 //! | `request` | the write of one document, and its size |
 //! | `checks` | the list of all checks, and who is exempt from them |
 //! | `protection` | the checks on the planned ops, which protect built-in documents |
+//! | `rules` | the checks against the rules of schemas |
 //! | `task_fields` | completes a plain write of a task with its protected fields |
 //! | `apply` | plans the write with or without the lock, and applies it |
 //! | `group` | applies the small writes of many clients in one step |
@@ -27,6 +28,7 @@ mod locks;
 mod multi_write;
 mod protection;
 mod request;
+mod rules;
 mod shared_write;
 pub(super) mod task_fields;
 mod transaction;

@@ -4,7 +4,7 @@ import { titleOf } from '../live.js';
 import { submitTo } from '../route.js';
 import { fieldChanges } from '../parts/diff.js';
 import { Listing } from '../parts/listing.js';
-import { names, time } from '../parts/text.js';
+import { time, writers } from '../parts/text.js';
 import { badge, coverageNote, documentLink, html } from '../parts/view.js';
 
 /** Reading the past is expensive, and some document changes almost all the time. */
@@ -23,7 +23,7 @@ export function Changes({ from = '-24h', documents = '' }) {
 export function ChangeList({ from, documents }) {
   const columns = {
     Time: ({ at }) => time(at),
-    Author: ({ by }) => names(by),
+    Author: writers,
     ...(!documents.startsWith('=') && { Document: ({ document }) => documentLink(document, titleOf(document)) }),
     Change: ({ change }) => badge(change),
     Fields: ({ fields }) => fieldChanges(fields, 3),

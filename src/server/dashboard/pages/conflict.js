@@ -69,7 +69,8 @@ function Sibling({ conflict, sibling, path, onDone }) {
   const effect = (preview) => [preview.conflict.value, preview.value];
   const writer = nameOf(sibling.replica);
   return html`<div class="card">
-    <div class="card-head"><h3>${writer} wrote</h3><span class="muted">${exactTime(sibling.at)}</span></div>
+    <div class="card-head"><h3>${writer} wrote</h3>
+      <span class="muted">${sibling.author && `${sibling.author} · `}${exactTime(sibling.at)}</span></div>
     ${marked(sibling.value, other.value)}
     <${Action} label="Keep the value of ${writer}" confirm="Resolve" ...${{ send, show, effect, onDone }} />
   </div>`;

@@ -7,7 +7,7 @@ import { withQuery } from '../route.js';
 import { Action, editHint } from '../parts/action.js';
 import { fieldChanges, marked } from '../parts/diff.js';
 import { PagedTable } from '../parts/listing.js';
-import { json, names, time } from '../parts/text.js';
+import { json, names, time, writers } from '../parts/text.js';
 import { badge, Card, code, coverageNote, empty, failure, html, prose, shown } from '../parts/view.js';
 import { conflictLink } from './conflicts.js';
 
@@ -52,8 +52,8 @@ function Slider({ history: { items, next, coverage }, chosen, before, choose }) 
   const index = chosen ? stops.findIndex((stop) => stop?.at === chosen.at) : 0;
   const last = stops.length - 1;
   const version = chosen ?? (before ? null : items[0]);
-  const writers = version?.by.length ? ` by ${names(version.by)}` : '';
-  const text = `${chosen ? 'Past version' : 'Current version'}${version ? `: ${time(version.at)}${writers}` : ''}`;
+  const by = version?.by.length ? ` by ${writers(version)}` : '';
+  const text = `${chosen ? 'Past version' : 'Current version'}${version ? `: ${time(version.at)}${by}` : ''}`;
   return html`<label class="slider">${text}
       <input type="range" min="0" max=${last} value=${index < 0 ? 0 : last - index} disabled=${last === 0}
         aria-valuetext=${text} onInput=${(event) => choose(stops[last - event.target.value])} />

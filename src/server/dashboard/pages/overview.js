@@ -6,7 +6,7 @@ import { link } from '../route.js';
 import { Charts } from '../parts/chart.js';
 import { fieldChanges } from '../parts/diff.js';
 import { byName, isAway, isReached, Matrix, PartitionMap } from '../parts/fleet.js';
-import { bytes, duration, many, names, time, words } from '../parts/text.js';
+import { bytes, duration, many, names, time, words, writers } from '../parts/text.js';
 import { badge, Card, documentLink, empty, html, prose, shown } from '../parts/view.js';
 import { useWork, Work, workFindings } from '../parts/work.js';
 import { adviceOf } from './alerts.js';
@@ -167,8 +167,8 @@ function Conflicts() {
 function Changes() {
   const options = { watch: '', pauseMs: CHANGES_PAUSE_MS };
   return shown(useAnswer(`v1/changes?from=-1h&limit=${LINES_MAX}`, options), ({ items, next }) => {
-    const line = ({ document, change, fields, at, by }) => html`<span>${documentLink(document)} ${badge(change)}</span>
-      <span class="muted">${time(at).slice(11)} by ${names(by)}</span>${fieldChanges(fields.slice(0, 1), 1)}`;
+    const line = ({ document, change, fields, at, by, authors }) => html`<span>${documentLink(document)} ${badge(change)}</span>
+      <span class="muted">${time(at).slice(11)} by ${writers({ by, authors })}</span>${fieldChanges(fields.slice(0, 1), 1)}`;
     return lines(items, next ? 'The latest writes changed nothing.' : 'No change in the last hour.', line);
   });
 }

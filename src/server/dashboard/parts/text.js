@@ -24,6 +24,11 @@ export function pairs(object, length = 160) {
   return cut(Object.entries(object ?? {}).map(([key, value]) => `${key}: ${json(value, 48)}`).join(', '), length);
 }
 
+/** The nodes that have made a write, and the tokens or users that have asked them. */
+export function writers({ by, authors = [] }) {
+  return authors.length > 0 ? `${names(by)} (${names(authors)})` : names(by);
+}
+
 export function names(all) {
   const rest = all.length - NAMES_MAX;
   const parts = rest > 0 ? [...all.slice(0, NAMES_MAX), `${number(rest)} more`] : all;

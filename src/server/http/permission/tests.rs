@@ -282,8 +282,14 @@ async fn only_admins_reach_system_collections() {
     let holder = server.holder(json!({ "name": "t", "role": "write" })).await;
     assert_out_of_reach(&holder, &format!("tokens/{}", holder.id)).await;
     let of_nodes = ["members", "schemas", "policies", "advisor", "replicas", "partitions", "conflicts"];
-    for name in of_nodes.into_iter().chain(["idempotency", "lock_fences", "mailboxes", "partition_findings", "repeats"])
-    {
+    for name in of_nodes.into_iter().chain([
+        "idempotency",
+        "lock_fences",
+        "mailboxes",
+        "partition_findings",
+        "repeats",
+        "write_authors",
+    ]) {
         assert_out_of_reach(&holder, &format!("{name}/a")).await;
     }
 }
