@@ -36,6 +36,7 @@ from .retry import Backoff
 from .session import Session, log
 from .subscription import Change, changes, events
 from .target import Target
+from .typed import Dataclass, Model, fields_of
 from .updates import Updater
 from .writes import Writes
 
@@ -154,31 +155,47 @@ class AsyncClient:
         return [Neighbour(item["score"], Document.of({**item, "collection": collection})) for item in found["items"]]
 
     def create(
-        self, name: str, fields: Mapping[str, Any], *, durability: str | None = None, priority: Priority = "normal"
+        self,
+        name: str,
+        fields: Mapping[str, Any] | Dataclass | Model,
+        *,
+        durability: str | None = None,
+        priority: Priority = "normal",
     ) -> Future[Receipt]:
         """Creates a document. Raises `Refused` with the code `precondition-failed` if the node has it already."""
-        request = Request.of("PUT", path_of(name), dict(fields), {"durability": durability}, {"if-none-match": "*"})
+        params, headers = {"durability": durability}, {"if-none-match": "*"}
+        request = Request.of("PUT", path_of(name), fields_of(fields), params, headers)
         return self._writes.add(request, Receipt.of, priority)
 
     def update(
-        self, name: str, change: Callable[[Any], Any], *, durability: str | None = None, priority: Priority = "normal"
-    ) -> Future[Object]:
+        self,
+        name: str,
+        change: Callable[[Any], Any],
+        *,
+        model: type[Any] | None = None,
+        durability: str | None = None,
+        priority: Priority = "normal",
+    ) -> Future[Any]:
         """Reads a document, lets `change` edit its fields or return all of them, and writes only what has changed.
 
         Returns the new fields. If the document has changed at the node meanwhile, it starts again, so `change` can run
         several times. Only that node checks this: updates at two nodes can both succeed, and then merge. Later writes
         of the document wait for the update.
 
+        `model` is a dataclass or a pydantic model. With it, `change` gets such an instance, and `update` returns one.
+        Fields that the type does not know keep their values, also if `change` merely returns an instance.
+
         Raises `Refused` with the code `not-found` if the document does not exist, and with `does-not-fit` if `change`
         changes a counter: use `incr` for that. Raises `TypeError` if a returned document lacks a field.
         """
         path = path_of(name)
-        return self._writes.add_update(path, priority, Updater(self._writes, path, change, durability, priority).run)
+        updater = Updater(self._writes, path, change, model, durability, priority)
+        return self._writes.add_update(path, priority, updater.run)
 
     def put(
         self,
         name: str,
-        fields: Mapping[str, Any],
+        fields: Mapping[str, Any] | Dataclass | Model,
         *,
         diff: bool = False,
         if_match: str | None = None,
@@ -187,10 +204,11 @@ class AsyncClient:
     ) -> Future[Receipt]:
         """Writes every field of a document, and removes the others. To change some fields, use `update` or `patch`.
 
-        With `diff`, it writes only the values that differ from those of the node. `if_match` is an `etag`.
+        With `diff`, it writes only the values that differ from those of the node. `if_match` is an `etag`. `fields`
+        can also be a dataclass or a pydantic model.
         """
         params = {} if durability is None and not diff else given(durability=durability, diff=diff or None)
-        return self._change("PUT", name, dict(fields), "json", if_match, priority, params)
+        return self._change("PUT", name, fields_of(fields), "json", if_match, priority, params)
 
     def patch(
         self,

@@ -6,10 +6,12 @@ import re
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
+from . import typed
 from .request import segment
 
+T = TypeVar("T")
 _is_plain = re.compile(r"[\w-]+/[\w/-]+", re.ASCII).fullmatch
 
 
@@ -29,18 +31,29 @@ class Document:
     """The quorum fields that may have newer values."""
     expired_fields: list[str] = field(default_factory=list)
     """The fields that nobody has written within their `ttl_ms`. They keep their last values."""
+    inferred: list[str] = field(default_factory=list)
+    """The fields that no schema declares."""
+
+    @property
+    def expired(self) -> bool:
+        """True if a field has expired."""
+        return bool(self.expired_fields)
 
     @property
     def name(self) -> str:
         """`collection/id`."""
         return f"{self.collection}/{self.id}"
 
+    def parse(self, model: type[T]) -> T:
+        """The fields as a dataclass or a pydantic model. Those that a dataclass does not know are left out."""
+        return typed.parse(model, self.fields)
+
     @staticmethod
     def of(body: dict[str, Any], etag: str | None = None) -> "Document":
         # As `if_match`, None would mean that the write has no condition.
         etag = etag or body.get("etag") or ""
-        stale, expired = body.get("stale", []), body.get("expired_fields", [])
-        return Document(body["collection"], body["id"], body["fields"], body["siblings"], etag, stale, expired)
+        lists = body.get("stale", []), body.get("expired_fields", []), body.get("inferred", [])
+        return Document(body["collection"], body["id"], body["fields"], body["siblings"], etag, *lists)
 
 
 @dataclass(frozen=True)
@@ -62,10 +75,13 @@ class Receipt:
     durability: str
     put_as_edit: bool = False
     """True if a put was too large to write all its values again, so that a concurrent deletion wins over it."""
+    version: int | None = None
+    """The number of quorum decisions about the document so far. None unless a quorum has decided this write."""
 
     @staticmethod
     def of(body: dict[str, Any]) -> "Receipt":
-        return Receipt(body["dot"], body["clock"], body["durability"], body.get("put_as_edit", False))
+        optional = body.get("put_as_edit", False), body.get("version")
+        return Receipt(body["dot"], body["clock"], body["durability"], *optional)
 
 
 def pack(vector: Iterable[float]) -> str:

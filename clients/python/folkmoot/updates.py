@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from . import marks
+from . import marks, typed
 from .backlog import Priority
 from .errors import Refused
 from .ordering import QueuedCall
@@ -27,10 +27,11 @@ class Updater:
     writes: Writes
     path: str
     change: Callable[[Any], Any]
+    model: type[Any] | None
     durability: str | None
     priority: Priority
 
-    async def run(self, call: QueuedCall) -> Object:
+    async def run(self, call: QueuedCall) -> Any:
         nodes = self.writes.nodes
         await self.writes.flush_or_raise()
         attempts = 0
@@ -39,10 +40,14 @@ class Updater:
             fields = read.body["fields"]
             before = _as_json(fields)
             parts = _dicts_in(fields)
+            argument = fields if self.model is None else typed.parse(self.model, fields)
             call.is_changing = True
-            returned = await nodes.driver.result_of(self.change(fields))
+            returned = await nodes.driver.result_of(self.change(argument))
             call.is_changing = False
-            new, steps = _outcome(before, fields, returned, parts)
+            if self.model is None and not typed.is_typed(returned):
+                new, steps = _outcome(before, fields, returned, parts)
+            else:
+                new, steps = _typed_outcome(before, argument, returned, self.model)
             try:
                 if steps:
                     await self._write(call, steps, read.headers.get("etag") or read.body["etag"])
@@ -81,6 +86,20 @@ def _outcome(before: Object, argument: Object, returned: Any, parts: list[Any]) 
     if not set(map(_text, edits)) <= set(map(_text, steps)):
         raise TypeError("`change` has edited its argument, and returned other fields: do only one of these")
     return dict(returned), steps
+
+
+def _typed_outcome(stored: Object, argument: Any, returned: Any, model: type[Any] | None) -> tuple[Any, list[Object]]:
+    """Like `_outcome`, for a dataclass or a model."""
+    if model is not None and isinstance(returned, Mapping):
+        raise TypeError(f"`change` has returned a dict, so nothing was written. Return a {model.__name__}, or nothing")
+    new = returned if model is None or isinstance(returned, model) else argument
+    try:
+        before = _as_json(typed.fields_of(typed.parse(type(new), stored)))
+    except (TypeError, ValueError):
+        # The function has built a valid instance from a document that was none.
+        before = {}
+    after = typed.with_changes(stored, before, _as_json(typed.fields_of(new)))
+    return after if model is None else new, list(_steps(stored, after))
 
 
 def _steps(before: Object, after: Object, pointer: str = "") -> Iterator[Object]:

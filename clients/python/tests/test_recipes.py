@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from conftest import until
 
-from folkmoot import Refused
+from folkmoot import Refused, connect
 from folkmoot.testing import Cluster, ClusterNode
 
 PAGE = (Path(__file__).parents[3] / "docs/data/recipes.md").read_text(encoding="utf-8")
@@ -67,3 +67,27 @@ def test_the_recipes_keep_their_promises_in_a_partition(request: pytest.FixtureR
     assert fields(alone, "tickets/1") == {"state": "closed", "owner": "bob"}
     assert (fields(alone, "accounts/ada"), fields(alone, "stock/mug")) == ({"cents": 10_404}, {"left": 0})
     assert not register(alone, "root", "eve")
+
+
+def test_flags_a_controller_and_quotas_work_as_the_page_says(nodes: list[str]) -> None:
+    recipes: dict[str, Any] = {}
+    exec("\n".join(blocks("python")), recipes)
+    with connect(nodes[0]) as client:
+        recipes["declare_flags"](client)
+        client.put("flags/checkout", {"percent": 10})
+        with pytest.raises(Refused, match="percent is 0 to 100"):
+            client.put("flags/checkout", {"percent": "1OO"})
+        assert sum(recipes["is_enabled"](client, "checkout", user) for user in range(0, 100, 5)) == 2
+
+        scaled = []
+        client.put("apps/web", {"wanted": 3})
+        for _ in range(2):
+            recipes["reconcile"](client, lambda *order: scaled.append(order))
+        assert scaled == [("web", 3)]
+
+        recipes["declare_quotas"](client)
+        client.put("teams/blue", {"quota": 10})
+        recipes["use_hours"](client, "blue", 6)
+        with pytest.raises(Refused, match="within the quota"):
+            recipes["use_hours"](client, "blue", 6)
+        assert client.get("teams/blue").fields["used"] == 6

@@ -19,6 +19,10 @@ export interface Document<F = Fields> {
   stale?: string[];
   /** The fields that nobody has written within their `ttl_ms`. They keep their last values. */
   expired_fields?: string[];
+  /** True if a field has expired. Absent if no field has a `ttl_ms`, and in the events of a subscription. */
+  expired?: boolean;
+  /** The fields that no schema declares. */
+  inferred?: string[];
 }
 
 export interface Neighbour<F = Fields> {
@@ -44,6 +48,8 @@ export interface Receipt {
   durability: string;
   /** True if a put was too large to write all its values again, so that a concurrent deletion wins over it. */
   put_as_edit?: boolean;
+  /** The number of quorum decisions about the document so far. Absent unless a quorum has decided this write. */
+  version?: number;
 }
 
 /** An edit of one field, as in `{ field: "attempts", incr: 1 }`. */
