@@ -121,6 +121,7 @@ impl<H: Host> Queue<H> {
             tasks.check_quorum()?;
         }
         let deadline = self.host.monotonic_now() + wait.min(WAIT_MAX);
+        let of_tasks = format!("{}/", super::COLLECTION);
         loop {
             // Read the change counter before trying to claim, so that every later change wakes this request.
             let changes = self.host.change_count();
@@ -153,7 +154,9 @@ impl<H: Host> Queue<H> {
                 POLL_INTERVAL
             };
             let look = (now + self.next_due_in().min(poll_interval)).min(deadline);
-            if either(&mut stop, timeout_at(&self.host, look, self.host.wait_for_change(changes))).await.is_ok() {
+            // Other writes must not wake hundreds of idle workers. The next look finds a resumed queue, or new room.
+            let changed = self.host.wait_for_change_in(changes, &of_tasks);
+            if either(&mut stop, timeout_at(&self.host, look, changed)).await.is_ok() {
                 return Ok(None);
             }
         }
