@@ -274,7 +274,11 @@ impl Driver {
             (self.is_behind_nat(other.index), is_cut, other.state == NodeState::Paused)
         };
         let others = self.nodes().into_iter().filter(|other| other.index != node && other.pid.is_some());
-        others.min_by_key(obstacles)?.ready.listen.first().cloned()
+        let other = others.min_by_key(obstacles)?;
+        // A link to the listener would stay, and bypass whatever stands behind the advertised address.
+        let mut flags = self.plan.node_flags.iter().filter(|(index, _)| *index == other.index);
+        let advertised = flags.find_map(|(_, flag)| flag.strip_prefix("--advertise="));
+        advertised.map(str::to_owned).or_else(|| other.ready.listen.first().cloned())
     }
 
     fn is_behind_nat(&self, node: usize) -> bool {

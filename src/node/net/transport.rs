@@ -189,6 +189,8 @@ fn behaviour(run: LinkTaskContext, keypair: &Keypair) -> Behaviour {
         .with_agent_version(concat!("folkmoot/", env!("CARGO_PKG_VERSION")).to_owned())
         .with_interval(IDENTIFY_EVERY)
         .with_push_listen_addr_updates(true)
+        // Advertised addresses replace all others.
+        .with_hide_listen_addrs(!config.advertise.is_empty())
         .with_cache_size(0);
     Behaviour {
         requests: NatRequestBehaviour::default(),
