@@ -63,7 +63,7 @@ class Records(Data):
         return written("incr", name, "visits", field="visits", value=fields["visits"])
 
     def delete(self) -> Call:
-        self.store.do("put", name := f"items/{self.word()}", self.record(0))
+        self.store.do("put", name := f"spare/{self.word()}", self.record(0))
         return written("delete", name, field="note", value=None)
 
     def batch(self, verb: str = "batch") -> Call:
@@ -150,7 +150,8 @@ class Registers(Data):
 
     def write(self, field: str) -> Call:
         self.writes += 1
-        name = f"typed/{self.random.randrange(self.size)}"
+        # The calls of a round are prepared together, so each needs a document of its own.
+        name = f"typed/{self.writes % self.size}"
         # Such a field takes another write only after it has been removed.
         if field == "fww":
             self.store.do("patch", name, {field: None})
