@@ -76,3 +76,9 @@ async fn a_rule_that_is_not_enforced_only_reports() {
     cluster[0].http.put("flags/a", json!({ "percent": 500 })).await.ok();
     cluster[0].http.shows("/v1/conflicts", |page| page["items"][0]["document"] == "flags/a").await;
 }
+
+#[tokio::test]
+async fn a_built_in_rule_refuses_no_report() {
+    let cluster = Cluster::start(1).await;
+    cluster[0].http.put("vms/a", json!({ "power_state": "running", "running_on": ["ash", "elm"] })).await.ok();
+}

@@ -4,7 +4,7 @@
 use crate::conflict::detector::{CompiledRule, document_variables};
 use crate::conflict::variables::StepBudget;
 use crate::document::address::collection_of;
-use crate::document::{CellKey, Document, DocumentView, NamedParts, PlannedOp};
+use crate::document::{CellKey, Document, DocumentView, NamedParts, PlannedOp, builtin};
 use crate::engine::Replica;
 
 /// A rule that a write would break.
@@ -27,7 +27,10 @@ impl Replica {
             // The cells without a field create and delete the document.
             fields.any(|field| field.is_empty() || rule.reads_field(schema.current_name(field)))
         };
-        let mut rules = detector.rules().iter().filter(|rule| rule.rule.refuses_writes()).filter(is_touched).peekable();
+        // The built-in rules watch what the hosts report, and a report of bad news must not be refused.
+        let built_in = builtin(collection_of(name)).map_or(&[][..], |schema| &schema.rules);
+        let is_enforced = |rule: &&CompiledRule| rule.rule.refuses_writes() && !built_in.contains(&rule.rule);
+        let mut rules = detector.rules().iter().filter(is_enforced).filter(is_touched).peekable();
         rules.peek()?;
         let after = self.document_after(name, ops);
         let spent = StepBudget::default();
