@@ -40,17 +40,20 @@ async function work(program, api, worker) {
     await sleep(30);
     const report = { id: task.id, token, result: solve(task.payload, Object.values(task.results ?? {})) };
     tell('solved', { id: task.id });
-    tell((await complete(call, report)) ? 'completed' : 'lost', { id: task.id });
+    tell(await complete(call, report), { id: task.id });
   }
 }
 
-/** It is safe to repeat a report. Returns false if the lease has ended, so that the task goes to another agent. */
+/**
+ * It is safe to repeat a report. A host that is cut off only saves it, and the voters decide later whether it counts.
+ * The task is lost if it has gone to another agent.
+ */
 async function complete(call, report) {
   for (;;) {
     try {
-      return Boolean(await call('complete_task', report));
+      return (await call('complete_task', report)).provisional ? 'saved' : 'completed';
     } catch (error) {
-      if (/no longer held/.test(error.message)) return false;
+      if (/no longer held/.test(error.message)) return 'lost';
       await sleep(200);
     }
   }
