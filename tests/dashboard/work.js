@@ -1,5 +1,6 @@
 // Finds and repairs failing work, as an operator would. Usage: node work.js PROGRAM
 
+import { userInfo } from 'node:os';
 import assert from 'node:assert/strict';
 import { ask, checkAccess, fill, logIn, until, withFleet } from './fleet.js';
 import { addWork } from './workload.js';
@@ -83,7 +84,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await open('changes');
   const notes = rows('Changes').filter({ hasText: /notes\/|tokens\/|members\/|workers\/|services\// });
   await shows(notes, 'Document', ['notes/newer', 'notes/older']);
-  await shows(notes, 'Author', ['node-3', 'node-2']);
+  await shows(notes, 'Author', ['node-3', 'node-2'].map((node) => `${node} (user ${userInfo().username})`));
   const { at } = (await ask(first, 'GET', 'history/notes/newer')).items[0];
   assert.equal(Date.parse(await cells(notes, 'Time').first().innerText()), new Date(at).setMilliseconds(0));
   await ask(first, 'PATCH', 'docs/vms/web', { size: { cpus: 4, memory_mb: 2048 } });
