@@ -31,7 +31,7 @@ fn sampled_pairs_merge_as_the_page_says() {
     });
 }
 
-/// Version 0.2.0 gave a wrong answer for each of these pairs.
+/// Regression cases: pairs whose merge is easy to get wrong.
 #[test]
 fn pairs_that_once_failed_merge_as_the_page_says() {
     use Change::{Delete, Edit, Same, Set};
