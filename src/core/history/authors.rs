@@ -36,7 +36,7 @@ pub(crate) fn author_in_note(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(CellKey::decode(key)?.sub).ok().filter(|author| !author.is_empty())
 }
 
-fn minute_of(at: HybridTime) -> u64 {
+pub(crate) fn minute_of(at: HybridTime) -> u64 {
     at.ms() / MINUTE_MS
 }
 

@@ -9,7 +9,7 @@ use super::view::ArchiveView;
 use crate::clock::{Clock, HybridTime, ReplicaId};
 use crate::document::Address;
 use crate::document::address::collection_of;
-use crate::history::authors::{author_in_note, document_of_notes, has_authors};
+use crate::history::authors::{author_in_note, document_of_notes, has_authors, minute_of};
 
 /// Looks up authors, and reads each document of notes once.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl<'v> Authors<'v> {
         }
         let address = document_of_notes(&writer, at);
         if !self.notes.contains_key(&address) {
-            self.notes.insert(address.clone(), read_notes(self.view, &address)?);
+            self.notes.insert(address.clone(), read_notes(self.view, &address, minute_of(at))?);
         }
         let notes = &self.notes[&address];
         let (earlier, later) = notes.split_at(notes.partition_point(|note| note.seq < seq));
@@ -52,9 +52,11 @@ impl<'v> Authors<'v> {
     }
 }
 
-fn read_notes(view: &ArchiveView, address: &Address) -> Result<Vec<Note>> {
+fn read_notes(view: &ArchiveView, address: &Address, minute: u64) -> Result<Vec<Note>> {
+    let mut segments = view.ops.clone();
+    segments.retain(|ops| (minute_of(ops.index.earliest)..=minute_of(ops.index.latest)).contains(&minute));
     let selection = Selection::document(address.as_str());
-    let mut merge = SegmentMerger::new(&view.ops, view.replica_table(), &selection, Clock::new());
+    let mut merge = SegmentMerger::new(&segments, view.replica_table(), &selection, Clock::new());
     let ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
     let mut notes = Vec::from_iter(ops.iter().map(|op| Note {
         seq: op.entry.dot.seq(),

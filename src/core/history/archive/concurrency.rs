@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::files::Result;
-use super::merge::Selection;
 use super::segment::PastOp;
 use super::view::{ArchiveView, exact_from};
 use crate::clock::{Dot, HybridTime, Slot};
@@ -27,8 +26,12 @@ impl ArchiveView {
         let latest = starts.clone().rev().find(|base| exact_from(*base) < since);
         let Some(base) = latest.or_else(|| starts.next()) else { return Ok(found) };
         let past = self.read_from(base, HybridTime::MAX, true);
-        let mut merge = past.merge(&Selection::document(name));
-        let mut ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
+        let all = past.ops_of(name)?;
+        if all.has_one_writer() {
+            return Ok(found);
+        }
+        // A value that was replaced before `since` is no rival of a later write.
+        let mut ops = all.between(HybridTime(since.0.saturating_sub(1)), HybridTime::MAX)?;
         ops.retain(|op| self.live.clock.covers(op.entry.dot) && competes(op.key, op.entry.value));
         past.omitted.remove_ops(name, &mut ops, |_, _| ());
         ops.sort_by_key(|op| (op.key, op.entry.at, op.entry.dot));

@@ -29,6 +29,18 @@ struct SegmentCursor {
 }
 
 impl SegmentCursor {
+    /// The cursor stands before the first selected document.
+    fn new(segment: &Arc<Segment>, slots: Vec<Slot>, selection: &Selection) -> Self {
+        Self {
+            segment: segment.clone(),
+            slots,
+            next_block: segment.index.blocks.partition_point(|block| selection.starts_after(&block.last_document)),
+            block: Vec::new(),
+            document: String::new(),
+            ops: 0..0,
+        }
+    }
+
     fn advance(&mut self, selection: &Selection) -> Result<()> {
         self.document.clear();
         loop {
@@ -72,14 +84,7 @@ pub struct SegmentMerger {
 impl SegmentMerger {
     /// The ops get the slots of `table`. Replicas that are not in the table get a slot that no clock covers.
     pub fn new(segments: &[Arc<Segment>], table: &ReplicaTable, selection: &Selection, base: Clock) -> Self {
-        let cursor = |segment: &Arc<Segment>| SegmentCursor {
-            segment: segment.clone(),
-            slots: segment.index.replicas.iter().map(|id| table.slot(id).unwrap_or(Slot(Slot::MAX))).collect(),
-            next_block: segment.index.blocks.partition_point(|block| selection.starts_after(&block.last_document)),
-            block: Vec::new(),
-            document: String::new(),
-            ops: 0..0,
-        };
+        let cursor = |segment| SegmentCursor::new(segment, slots_of(segment, table), selection);
         Self {
             cursors: segments.iter().map(cursor).collect(),
             selection: selection.clone(),
@@ -134,6 +139,19 @@ impl SegmentMerger {
         self.document.clone_from(first);
         Ok(true)
     }
+}
+
+/// The slot in `table` of each replica of the segment. An unknown replica gets a slot that no clock covers.
+pub(super) fn slots_of(segment: &Segment, table: &ReplicaTable) -> Vec<Slot> {
+    segment.index.replicas.iter().map(|id| table.slot(id).unwrap_or(Slot(Slot::MAX))).collect()
+}
+
+/// The ops of one document, as the segment stores them.
+pub(super) fn encoded_ops(segment: &Arc<Segment>, name: &str) -> Result<Vec<u8>> {
+    let selection = Selection::document(name);
+    let mut cursor = SegmentCursor::new(segment, Vec::new(), &selection);
+    cursor.advance(&selection)?;
+    Ok(if cursor.document.is_empty() { Vec::new() } else { cursor.block[cursor.ops].to_vec() })
 }
 
 /// Sorts by cell and dot. Of two ops with the same dot, the first one stays.

@@ -14,6 +14,8 @@
 //! | [`files`] | the interface to the disk |
 //! | [`store`] | the segments of a node, and new ops on their way into a segment |
 //! | [`view`], [`base`] | reading the past; making a base |
+//! | [`lifetimes`], [`stamps`] | the indexes that find one version of a document, and the writes of a time |
+//! | [`cache`] | keeping these indexes between reads |
 //! | [`timeline`] | reading all versions of a busy document |
 //! | [`authors`] | finding who has made a write |
 //! | [`concurrency`] | finding the writes of a document that had not seen each other |
@@ -23,13 +25,18 @@
 
 mod authors;
 mod base;
+mod cache;
 mod concurrency;
 mod coverage;
 mod exchange;
 mod files;
+#[cfg(test)]
+mod index_tests;
+mod lifetimes;
 mod merge;
 mod ranges;
 mod segment;
+mod stamps;
 mod store;
 #[cfg(test)]
 mod tests;

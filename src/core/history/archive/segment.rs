@@ -1,11 +1,14 @@
 //! The format of a *segment*: an immutable file of the archive, with past ops sorted by document, in compressed blocks.
 //!
 //! ```text
-//! segment  block… | bincode of the summary, the index and the origin | its length u64 | its xxh3-64 | "fkmhist1"
+//! segment  block… | description | its length u64 | its xxh3-64 | "fkmhist1"
 //! block    LZ4 of (document slice | slice of its ops)…
 //! op       cell key slice | dot | stamp u64 | value length + 1 varint (0 = removal), value | count, replaced dots
 //! dot      position in the index's list of replicas varint | seq varint
 //! ```
+//!
+//! The description is the bincode of the summary, the index, the origin, and whether a stamp is raised. Older segments
+//! lack the last one or two of these, and older readers ignore them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +28,8 @@ use crate::document::{CellKey, Document, EntryRef, expiry};
 
 const MAGIC: [u8; 8] = *b"fkmhist1";
 const FOOTER_BYTES: usize = 24;
-/// A block ends with the document that brings it to this size. A read of one document decompresses one block.
+/// A block ends with the document that brings it to this size, and a document of this size has a block to itself. A read
+/// of one document decompresses one block.
 const BLOCK_BYTES: usize = 16 << 10;
 /// A base goes to the disk in pieces of this size. Each takes about a millisecond.
 const PIECE_BYTES: usize = 256 << 10;
@@ -34,6 +38,19 @@ const COMPRESSION_MAX: usize = 255;
 /// A peer can claim any size for a block, and a failed allocation ends the process.
 const RAW_BYTES_MAX: usize = 1 << 30;
 const DECODED_BYTES_MAX: usize = 64 << 20;
+
+/// What a thread has decoded and decompressed, for the tests that count work.
+#[cfg(test)]
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ReadWork {
+    pub ops: usize,
+    pub block_bytes: usize,
+}
+
+#[cfg(test)]
+thread_local! {
+    pub(super) static READ_WORK: std::cell::RefCell<ReadWork> = Default::default();
+}
 
 /// The fields whose ops the archive leaves out, by collection. These fields have no history, so reads of the past lack
 /// them.
@@ -107,6 +124,8 @@ impl<'a> PastOp<'a> {
             (Some(slot), seq @ 1..=Dot::SEQ_MAX) => Ok(Dot::new(*slot, seq)),
             _ => Err(DecodeError::Bounds("a dot")),
         };
+        #[cfg(test)]
+        READ_WORK.with_borrow_mut(|work| work.ops += 1);
         let key = r.slice()?;
         let entry = EntryRef { dot: dot(r)?, at: HybridTime(r.u64()?), value: r.optional_slice()? };
         let mut supersedes = Dots::new();
@@ -167,6 +186,9 @@ pub struct SegmentIndex {
     pub earliest: HybridTime,
     pub latest: HybridTime,
     pub blocks: Vec<BlockHandle>,
+    /// False if it is certain that no stamp is raised.
+    #[serde(skip)]
+    pub may_have_raised: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -246,13 +268,16 @@ impl Segment {
             _ => return Err(ArchiveError::Damaged("its format is unknown".to_owned())),
         }
         let description = source.read_checked(end.saturating_sub(len), len, checksum)?;
-        let (summary, index, origin) = decode::<(SegmentSummary, SegmentIndex, OpRanges)>(&description)
-            .or_else(|_| decode(&description).map(|(summary, index)| (summary, index, OpRanges::default())))?;
-        Ok((SegmentSummary { origin, ..summary }, index))
+        let ((summary, index), rest) = decode_start::<(SegmentSummary, SegmentIndex)>(&description)?;
+        let (origin, rest) = decode_start::<OpRanges>(rest).unwrap_or_default();
+        let may_have_raised = decode(rest).unwrap_or(true);
+        Ok((SegmentSummary { origin, ..summary }, SegmentIndex { may_have_raised, ..index }))
     }
 
     /// The decompressed bytes of a block. Retires the segment if it is damaged.
     pub fn read_block(&self, block: &BlockHandle) -> Result<Vec<u8>> {
+        #[cfg(test)]
+        READ_WORK.with_borrow_mut(|work| work.block_bytes += block.raw_len);
         let bytes = self.source.read_checked(block.offset, block.len, block.checksum).and_then(|bytes| {
             let len = block.raw_len.min(bytes.len() * COMPRESSION_MAX).min(RAW_BYTES_MAX);
             lz4_flex::block::decompress(&bytes, len).map_err(|error| ArchiveError::Damaged(error.to_string()))
@@ -293,9 +318,14 @@ impl Drop for Segment {
 }
 
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    decode_start(bytes).map(|(value, _)| value)
+}
+
+/// Also returns the bytes after the value.
+fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8])> {
     let decoded =
         bincode::serde::decode_from_slice(bytes, bincode::config::standard().with_limit::<DECODED_BYTES_MAX>());
-    decoded.map(|(value, _)| value).map_err(|error| ArchiveError::Damaged(error.to_string()))
+    decoded.map(|(value, len)| (value, &bytes[len..])).map_err(|error| ArchiveError::Damaged(error.to_string()))
 }
 
 /// Encodes a *segment*, an immutable file of the history archive. It takes past ops in the order of their documents,
@@ -339,6 +369,7 @@ impl<'a> SegmentWriter<'a> {
         for PastOp { key, entry, supersedes } in ops {
             self.index.earliest = self.index.earliest.min(entry.at);
             self.index.latest = self.index.latest.max(entry.at);
+            self.index.may_have_raised |= entry.at.is_raised();
             self.ops.slice(key);
             self.push_dot(entry.dot);
             self.ops.u64(entry.at.0);
@@ -348,6 +379,9 @@ impl<'a> SegmentWriter<'a> {
             let known = supersedes.iter().filter(|dot| dot.slot().index() < slots);
             self.ops.varint(known.clone().count() as u64);
             known.for_each(|dot| self.push_dot(*dot));
+        }
+        if self.ops.bytes.len() >= BLOCK_BYTES && !self.block.bytes.is_empty() {
+            self.end_block();
         }
         self.block.slice(document.as_bytes());
         self.block.slice(&self.ops.bytes);
@@ -390,7 +424,7 @@ impl<'a> SegmentWriter<'a> {
         if !self.block.bytes.is_empty() {
             self.end_block();
         }
-        let description = encode_serde(&(summary, &self.index, &summary.origin));
+        let description = encode_serde(&(summary, &self.index, &summary.origin, self.index.may_have_raised));
         self.file.raw(&description);
         self.file.u64(description.len() as u64);
         self.file.u64(xxh3_64(&description));

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use super::cache::IndexCache;
 use super::coverage::BaseClocks;
 use super::files::{ArchiveError, ArchiveFiles, Result, UnfinishedSegment, locked};
 use super::merge::{combine, sort_and_dedup};
@@ -26,7 +27,7 @@ use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 const UNSAVED_BYTES_MAX: usize = 192 << 20;
 /// The same limit for a node without history. It keeps its newest ops, because its peers may have missed them.
 const RECENT_BYTES_MAX: usize = 8 << 20;
-/// Each read can add an unsaved segment. At this count, the unsaved segments are merged into one.
+/// Each read can add an unsaved segment. At this count, the small ones are merged.
 const UNSAVED_SEGMENTS_MAX: usize = 32;
 /// For the [`ArchiveThrottle`], decoding an op and comparing two names count as this many bytes.
 const DECODING_BYTES: usize = 32;
@@ -44,6 +45,7 @@ pub struct Archive {
     segments: Mutex<Vec<Arc<Segment>>>,
     waiting: Mutex<UnindexedBatches>,
     base_clocks: Mutex<BaseClocks>,
+    indexes: Arc<IndexCache>,
     damage: Mutex<Option<ArchiveDamage>>,
 }
 
@@ -100,6 +102,7 @@ impl Archive {
         for segment in segments.extract_if(.., |segment| segment.is_retired()) {
             segment.damage().into_iter().for_each(|(file, cause)| self.report_damage(file, cause));
         }
+        self.indexes.drop_unused();
     }
 
     /// Fails if the disk has too little space for the history.
@@ -133,7 +136,9 @@ impl Archive {
     pub fn view(&self, live: LiveStateInfo) -> Result<ArchiveView> {
         let mut segments = locked(&self.segments);
         self.index_waiting(&mut segments, &live.omitted, &mut ArchiveThrottle::default())?;
-        Ok(ArchiveView::new(live, &segments, &OpRanges::default(), &mut locked(&self.base_clocks)))
+        let mut view = ArchiveView::new(live, &segments, &OpRanges::default(), &mut locked(&self.base_clocks));
+        view.indexes = self.indexes.clone();
+        Ok(view)
     }
 
     /// A cheaper view, which only tells which ops the archive has. Do not read documents from it.
@@ -210,11 +215,19 @@ impl Archive {
             unsaved.remove(0);
         }
         if unsaved.len() >= UNSAVED_SEGMENTS_MAX {
-            unsaved = vec![Segment::open(SegmentSource::Memory(combine(&unsaved, pace)?))?];
+            let small = unsaved.split_off(count_large(&unsaved));
+            unsaved.push(Segment::open(SegmentSource::Memory(combine(&small, pace)?))?);
         }
         segments.extend(unsaved.iter().cloned());
         Ok(unsaved)
     }
+}
+
+/// The number of first segments that are each larger than all later ones together. To merge them too would copy much
+/// for the sake of a few ops.
+fn count_large(segments: &[Arc<Segment>]) -> usize {
+    let bytes = |segments: &[Arc<Segment>]| segments.iter().map(|it| it.index.raw_bytes()).sum::<usize>();
+    (0..segments.len() / 2).take_while(|n| segments[*n].index.raw_bytes() > bytes(&segments[n + 1..])).count()
 }
 
 /// A segment in memory with all ops of these batches, which name replicas by their full ids.

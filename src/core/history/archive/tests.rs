@@ -9,10 +9,10 @@ use crate::document::{CellKey, Document, EntryRef};
 
 const WRITER: Slot = Slot(0);
 const NAME: &str = "notes/a";
-const FOREVER: Retention = Retention { age_ms: u64::MAX, bytes: u64::MAX, base_ms: u64::MAX };
+pub(super) const FOREVER: Retention = Retention { age_ms: u64::MAX, bytes: u64::MAX, base_ms: u64::MAX };
 
 /// A node with one writer, which overwrites one field. Times are milliseconds.
-struct Host {
+pub(super) struct Host {
     files: Arc<MemoryFiles>,
     archive: Archive,
     upkeep: ArchiveUpkeep,
@@ -52,7 +52,7 @@ impl ArchiveFiles for FullDisk {
 
 impl Host {
     /// The op number n has the time 10 n. Each op gets its own file, and a tick follows it.
-    fn new(retention: Retention, ops: u64) -> Self {
+    pub fn new(retention: Retention, ops: u64) -> Self {
         let files = Arc::new(MemoryFiles::default());
         let mut replica_table = ReplicaTable::default();
         replica_table.intern(ReplicaId::from_bytes(&[1; 48])).unwrap();
@@ -81,6 +81,12 @@ impl Host {
     }
 
     fn write_value(&mut self, ms: u64, value: &[u8]) {
+        self.add_op(ms, value);
+        self.archive.save(&self.live.omitted, &|| ()).unwrap();
+    }
+
+    /// Leaves the op unsaved.
+    pub fn add_op(&mut self, ms: u64, value: &[u8]) {
         let seq = self.live.clock.get(WRITER) + 1;
         let at = HybridTime::from_ms(ms);
         let value = Some(value);
@@ -90,7 +96,6 @@ impl Host {
         let mut packed = Vec::new();
         ops.push(seq, &OpRef { document: NAME, key: &key, value, at, supersedes });
         self.archive.add_batch(*self.live.replica_table.id(WRITER), seq, seq, &ops.into_bytes());
-        self.archive.save(&self.live.omitted, &|| ()).unwrap();
         EntryRef { dot: Dot::new(WRITER, seq), at, value }.encode_into(&mut packed);
         self.document.put(&key, &packed);
         self.live.clock.set(WRITER, seq);
@@ -131,7 +136,7 @@ impl Host {
         self.archive = Archive::open(self.files.clone()).unwrap();
     }
 
-    fn view(&self) -> ArchiveView {
+    pub fn view(&self) -> ArchiveView {
         self.archive.view(self.live.clone()).unwrap()
     }
 
@@ -423,7 +428,7 @@ fn a_large_base_is_written_in_pieces_and_not_again_for_a_few_ops() {
     assert_eq!(view.bases.len(), 1);
     assert_eq!(view.at(HybridTime::end_of_ms(10)).documents(&Selection::default()).flatten().count(), 2);
     let changed =
-        view.changed_documents(&Selection::default(), HybridTime::from_ms(15)..=HybridTime::MAX, |_| false, 9);
+        view.changed_documents(&Selection::default(), HybridTime::from_ms(15)..=HybridTime::MAX, HybridTime(0), 9);
     assert_eq!(changed, Ok(Some(vec![NAME.to_owned()])));
 }
 

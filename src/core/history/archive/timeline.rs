@@ -1,13 +1,12 @@
 //! Reads the successive past versions of one document, oldest first.
 //!
-//! A read of one version joins all earlier ops of the document. For every version of a busy document, that would take
-//! quadratic time. A timeline reads the ops once, and applies them in the order of their stamps. This order is safe,
-//! because an op is never stamped before an entry that it replaces.
+//! A read of one version builds the whole document. A timeline builds only the first version, and then applies the
+//! later ops in the order of their stamps. This order is safe, because an op is never stamped before an entry that it
+//! replaces.
 
 use std::sync::Arc;
 
 use super::files::Result;
-use super::merge::Selection;
 use super::segment::{OmittedFields, Segment};
 use super::view::ArchiveView;
 use crate::clock::{Dot, HybridTime};
@@ -49,8 +48,8 @@ impl ArchiveView {
         let (base, _) = self.base_for(from, from);
         let first = self.read_from(base, from, false);
         let last = self.read_from(base, until, false);
-        let mut merge = last.merge(&Selection::document(name));
-        let mut ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
+        let all = last.ops_of(name)?;
+        let mut ops = all.between(from, until)?;
         let document = first.document(name, ops.clone());
         ops.retain(|op| !first.has_happened(op) && last.has_happened(op) && self.live.clock.covers(op.entry.dot));
         last.omitted.remove_ops(name, &mut ops, |_, _| ());
@@ -73,7 +72,7 @@ impl ArchiveView {
         Ok(DocumentTimeline {
             name: name.to_owned(),
             base: base.cloned(),
-            omitted: last.omitted,
+            omitted: last.omitted.clone(),
             document,
             later,
             until,

@@ -7,8 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use super::cache::{IndexCache, PartIndex};
 use super::coverage::BaseClocks;
 use super::files::Result;
+use super::lifetimes::{DocumentOps, Lifetimes};
 use super::merge::{SegmentMerger, Selection, covered_by};
 use super::ranges::{OpRange, OpRanges};
 use super::segment::{OmittedFields, PastOp, Segment, SegmentKind};
@@ -60,6 +62,7 @@ pub struct ArchiveView {
     /// The ops that the segments in `ops` cover.
     pub(super) kept: OpRanges,
     pub(super) base_clocks: BaseClocks,
+    pub(super) indexes: Arc<IndexCache>,
     /// See [`ArchiveView::trust_until`].
     trusted_until: HybridTime,
 }
@@ -98,7 +101,12 @@ impl ArchiveView {
         let kept = OpRanges::union([&covered_by(&ops), waiting]);
         let base_clocks = clocks.clone();
         let trusted_until = HybridTime::MAX;
-        Self { base_clocks, live, all: segments.to_vec(), ops, bases, horizon, kept, trusted_until }
+        let indexes = Arc::default();
+        Self { base_clocks, indexes, live, all: segments.to_vec(), ops, bases, horizon, kept, trusted_until }
+    }
+
+    pub(super) fn index<T: PartIndex>(&self, segment: &Arc<Segment>, part: &str) -> Result<Arc<T>> {
+        self.indexes.get(segment, part, self.replica_table())
     }
 
     /// Declares that all stamps after `stamp` come from a clock that was ahead.
@@ -291,65 +299,31 @@ impl ArchiveView {
     pub fn newest_changes(
         &self,
         selection: &Selection,
-        mut range: RangeInclusive<HybridTime>,
+        range: RangeInclusive<HybridTime>,
         is_wanted: impl Fn(HybridTime, &str) -> bool,
         limit: usize,
     ) -> Result<Vec<ArchivedChange>> {
         let mut segments = self.segments_within(&range);
         segments.sort_by_key(|segment| Reverse(segment.index.latest));
-        let mut newest = BTreeMap::<(HybridTime, String), BTreeMap<ReplicaId, u64>>::new();
+        let mut newest = NewestChanges { view: self, range, is_wanted, limit, writers: BTreeMap::new() };
         for segment in segments {
-            if segment.index.latest < *range.start() {
+            if segment.index.latest < *newest.range.start() {
                 break;
             }
-            let mut merge = SegmentMerger::new(&[segment], self.replica_table(), selection, Clock::new());
-            while let Some((document, mut ops)) = merge.next_document()? {
-                ops.retain(|op| range.contains(&op.entry.at) && self.live.clock.covers(op.entry.dot));
-                self.live.omitted.remove_ops(document, &mut ops, |_, _| ());
-                for (at, dot) in writes_of(&mut ops).filter(|(at, _)| is_wanted(*at, document)) {
-                    let writer = *self.replica_table().id(dot.slot());
-                    newest.entry((at, document.to_owned())).or_default().insert(writer, dot.seq());
-                    if newest.len() > limit
-                        && let Some(((dropped, _), _)) = newest.pop_first()
-                    {
-                        range = dropped.max(*range.start())..=*range.end();
+            match only_document(selection) {
+                Some(name) => newest.add_from_index(name, &*self.index(&segment, name)?)?,
+                None => {
+                    let mut merge = SegmentMerger::new(&[segment], self.replica_table(), selection, Clock::new());
+                    while let Some((document, ops)) = merge.next_document()? {
+                        newest.add(document, ops);
                     }
                 }
             }
         }
-        let changes = newest.into_iter().rev().flat_map(|((at, document), writers)| {
+        let changes = newest.writers.into_iter().rev().flat_map(|((at, document), writers)| {
             writers.into_iter().map(move |(writer, seq)| ArchivedChange { at, document: document.clone(), writer, seq })
         });
         Ok(changes.collect())
-    }
-
-    /// The documents that can differ between the ends of `range`, sorted. `None` if they are more than `limit`, or if
-    /// ops may be missing. `is_undated` accepts the stamps that do not tell their time, and so may belong to any range.
-    pub fn changed_documents(
-        &self,
-        selection: &Selection,
-        range: RangeInclusive<HybridTime>,
-        is_undated: impl Fn(HybridTime) -> bool,
-        limit: usize,
-    ) -> Result<Option<Vec<String>>> {
-        let Some(base) =
-            self.start_points().rev().find(|base| exact_from(*base) <= *range.start() && self.has_no_gaps(*base))
-        else {
-            return Ok(None);
-        };
-        // A base has ops after its own time if a clock was ahead.
-        let mut segments = self.read_from(base, *range.end(), false).segments;
-        segments.retain(|segment| segment.summary.kind == SegmentKind::Ops || segment.index.latest > *range.start());
-        let may_be_within = |op: &PastOp<'_>| range.contains(&op.entry.at) || is_undated(op.entry.at);
-        let mut merge = SegmentMerger::new(&segments, self.replica_table(), selection, Clock::new());
-        let mut names = Vec::new();
-        while let Some((name, ops)) = merge.next_document()? {
-            names.extend(ops.iter().any(may_be_within).then(|| name.to_owned()));
-            if names.len() > limit {
-                return Ok(None);
-            }
-        }
-        Ok(Some(names))
     }
 
     fn segments_within(&self, range: &RangeInclusive<HybridTime>) -> Vec<Arc<Segment>> {
@@ -359,27 +333,49 @@ impl ArchiveView {
         let bases = self.bases.iter().filter(|base| !self.has_ops_of(base));
         self.ops.iter().chain(bases).filter(overlaps).cloned().collect()
     }
+}
 
-    /// The latest stamp of the newest ops that `dots` covers. `None` if the archive lacks one of them. Older ops do not
-    /// count, because their stamps may be raised.
-    pub fn stamp_of(&self, dots: &Clock) -> Result<Option<HybridTime>> {
-        let table = self.replica_table();
-        let earlier: Clock = dots.iter().map(|(slot, seq)| (slot, seq.saturating_sub(1))).collect();
-        let newest = OpRanges::from_clock(dots, table).difference(&OpRanges::from_clock(&earlier, table));
-        if !self.kept.covers(&newest) {
-            return Ok(None);
+/// Collects the result of [`ArchiveView::newest_changes`].
+struct NewestChanges<'a, F> {
+    view: &'a ArchiveView,
+    /// Its start rises when there are enough changes.
+    range: RangeInclusive<HybridTime>,
+    is_wanted: F,
+    limit: usize,
+    /// For each stamp and document, the seq of an op of each writer.
+    writers: BTreeMap<(HybridTime, String), BTreeMap<ReplicaId, u64>>,
+}
+
+impl<F: Fn(HybridTime, &str) -> bool> NewestChanges<'_, F> {
+    /// Stops at the first write that is too old for the result.
+    fn add_from_index(&mut self, document: &str, index: &Lifetimes) -> Result<()> {
+        for at in index.stamps_back_from(*self.range.end()) {
+            if at < *self.range.start() {
+                break;
+            }
+            self.add(document, index.ops_at(at)?);
         }
-        let segments: Vec<_> = self.ops.iter().filter(|ops| ops.summary.covered.overlaps(&newest)).cloned().collect();
-        let mut merge = SegmentMerger::new(&segments, table, &Selection::default(), Clock::new());
-        let mut last = vec![None; table.len()];
-        while let Some((_, ops)) = merge.next_document()? {
-            for PastOp { entry, .. } in ops.iter().filter(|op| dots.covers(op.entry.dot)) {
-                let last = &mut last[entry.dot.slot().index()];
-                *last = Some((entry.dot, entry.at)).max(*last);
+        Ok(())
+    }
+
+    fn add(&mut self, document: &str, mut ops: Vec<PastOp<'_>>) {
+        let live = &self.view.live;
+        ops.retain(|op| self.range.contains(&op.entry.at) && live.clock.covers(op.entry.dot));
+        live.omitted.remove_ops(document, &mut ops, |_, _| ());
+        for (at, dot) in writes_of(&mut ops).filter(|(at, _)| (self.is_wanted)(*at, document)) {
+            let writer = *live.replica_table.id(dot.slot());
+            self.writers.entry((at, document.to_owned())).or_default().insert(writer, dot.seq());
+            if self.writers.len() > self.limit
+                && let Some(((dropped, _), _)) = self.writers.pop_first()
+            {
+                self.range = dropped.max(*self.range.start())..=*self.range.end();
             }
         }
-        Ok(last.into_iter().flatten().map(|(_, at)| at).max())
     }
+}
+
+fn only_document(selection: &Selection) -> Option<&str> {
+    Some(selection.prefix.as_str()).filter(|name| selection.exact && selection.contains(name))
 }
 
 pub(super) fn exact_from(base: Option<&Arc<Segment>>) -> HybridTime {
@@ -479,6 +475,10 @@ impl PastState<'_> {
         SegmentMerger::new(&self.segments, self.view.replica_table(), selection, self.base.clone())
     }
 
+    pub(super) fn ops_of(&self, name: &str) -> Result<DocumentOps<'_>> {
+        DocumentOps::new(self.view, &self.segments, name, &self.base)
+    }
+
     /// Iterates over the documents that have values, in the order of their names. This includes hidden documents.
     pub fn documents<'a>(
         &'a self,
@@ -494,14 +494,18 @@ impl PastState<'_> {
         selection: &Selection,
         mut on_stamp: F,
     ) -> impl Iterator<Item = Result<(String, Document)>> + use<'a, F> {
-        let mut merge = self.merge(selection);
+        let only = only_document(selection).map(|name| {
+            let all = self.ops_of(name)?;
+            Ok((name.to_owned(), self.join_ops(name, all.between(self.at, self.at)?, |at| on_stamp(name, at))))
+        });
+        let mut merge = only.is_none().then(|| self.merge(selection));
         let mut has_failed = false;
-        let all = std::iter::from_fn(move || {
-            let next = (!has_failed).then(|| merge.next_document())?.transpose()?;
+        let scanned = std::iter::from_fn(move || {
+            let next = merge.as_mut().filter(|_| !has_failed)?.next_document().transpose()?;
             has_failed = next.is_err();
             Some(next.map(|(name, ops)| (name.to_owned(), self.join_ops(name, ops, |at| on_stamp(name, at)))))
         });
-        all.filter(|next| !next.as_ref().is_ok_and(|(_, document)| document.is_empty()))
+        only.into_iter().chain(scanned).filter(|next| !next.as_ref().is_ok_and(|(_, document)| document.is_empty()))
     }
 
     pub(super) fn has_happened(&self, op: &PastOp<'_>) -> bool {

@@ -89,8 +89,9 @@ impl StateAtMoment {
     pub fn differing_from(&self, other: &Self, selection: &Selection) -> Result<Vec<Selection>, PastError> {
         let [a, b] = [self, other].map(|state| state.view.as_ref().map_or(HybridTime::MAX, |_| state.coverage.at.0));
         let is_exact = self.coverage.complete && other.coverage.complete && !selection.exact;
+        let first_date = HybridTime::from_ms(FIRST_WRITE_MS);
         let changed = match other.view.as_ref().or(self.view.as_ref()).filter(|_| is_exact) {
-            Some(view) => view.changed_documents(selection, a.min(b)..=a.max(b), is_unreliable_stamp, CHANGED_MAX)?,
+            Some(view) => view.changed_documents(selection, a.min(b)..=a.max(b), first_date, CHANGED_MAX)?,
             None => None,
         };
         Ok(changed
