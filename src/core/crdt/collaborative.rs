@@ -12,6 +12,7 @@
 //! |---|---|
 //! | [`editing`] | computes an edit, and chooses its actor and what it stores |
 //! | [`loading`], [`cache`] | build the document from the entries, and find the edits that its value lacks |
+//! | [`content`](mod@content) | keeps the value of a loaded document, so that an edit copies only what it changes |
 //! | [`history`] | replaces a document that has grown too long |
 //! | [`chunks`] | reads the headers of entries without loading them |
 //! | [`generations`] | decides whether an edit survives a concurrent removal |
@@ -23,6 +24,7 @@ use folkmoot_base::conflict::{NEW_HISTORY, Overruled};
 use serde_json::Value as Json;
 
 pub use self::chunks::may_have_lost_edits;
+pub(super) use self::content::{Content, differences, enclosing_members};
 pub use self::editing::EditDraft;
 pub(super) use self::editing::{ContentEdit, commit, derive_actor_id, draft_edit};
 pub use self::history::HistoryRules;
@@ -35,6 +37,7 @@ use super::value::VALUE_BYTES_MAX;
 
 mod cache;
 mod chunks;
+mod content;
 mod editing;
 pub mod generations;
 mod history;
@@ -80,12 +83,13 @@ pub(super) trait AutomergeContent {
 
     fn read(document: &AutoCommit) -> Option<Json>;
 
-    /// Changes the content to `new`. The search for the smallest edit has a limited cost.
-    fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError>;
+    /// Changes the content to `new`. The search for the smallest edit has a limited cost. If `old` is given, it is the
+    /// content or an excerpt of it, and all that it lacks stays as it is.
+    fn set(document: &mut AutoCommit, old: Option<&Json>, new: &Json) -> Result<(), EditError>;
 
-    /// Differs between versions of [`AutomergeContent::set`] that make different changes, so that their actors differ.
-    fn diff_algorithm_version(_document: &AutoCommit) -> &'static str {
-        ""
+    /// Identifies the change that [`AutomergeContent::set`] makes to this document. Its actor is a hash of this text.
+    fn describe_set(_document: &AutoCommit, _old: Option<&Json>, new: &Json) -> String {
+        new.to_string()
     }
 
     /// False if the merge of the sides with these heads certainly has all their changes, and needs no correction. The
@@ -203,8 +207,11 @@ impl<'a> AutomergeCells<'a> {
 
     fn entry_hashes(&self) -> EntryHashes {
         let marks = |state: &CellState<'_>| state.live.iter().map(|entry| hash_entry(entry.value)).collect();
-        let previous = self.previous.live.iter().map(|entry| hash_previous(entry.value)).collect();
-        EntryHashes { snapshots: marks(&self.snapshots), changes: marks(&self.changes), previous }
+        EntryHashes {
+            snapshots: marks(&self.snapshots),
+            changes: marks(&self.changes),
+            previous: marks(&self.previous),
+        }
     }
 
     fn entries(&self) -> impl Iterator<Item = &LiveEntry<'a>> {
@@ -297,15 +304,19 @@ fn bytes(state: &CellState<'_>) -> usize {
     state.live.iter().map(|entry| entry.value.len()).sum()
 }
 
-fn hash_entry(value: &[u8]) -> EntryHash {
-    let mut mark = EntryHash::default();
-    mark.copy_from_slice(&blake3::hash(value).as_bytes()[..16]);
-    mark
+/// Every read needs this hash, so it leaves out the columns of a snapshot, which can take a megabyte. The header stands
+/// for them, because each of its heads is a hash of all earlier changes.
+fn hash_entry(entry: &[u8]) -> EntryHash {
+    match chunks::without_columns(entry) {
+        Some(rest) => hash(&rest.concat()),
+        None => hash(entry),
+    }
 }
 
-/// Every read needs this hash, and hardly any needs the megabyte behind it. A snapshot begins with its checksum.
-fn hash_previous(snapshot: &[u8]) -> EntryHash {
-    hash_entry(snapshot.get(..64).unwrap_or(snapshot))
+fn hash(bytes: &[u8]) -> [u8; 16] {
+    let mut hash = [0; 16];
+    hash.copy_from_slice(&blake3::hash(bytes).as_bytes()[..16]);
+    hash
 }
 
 fn sorted<'s, 'a>(state: &'s CellState<'a>) -> Vec<&'s LiveEntry<'a>> {
@@ -316,6 +327,11 @@ fn sorted<'s, 'a>(state: &'s CellState<'a>) -> Vec<&'s LiveEntry<'a>> {
 
 /// Returns `None` if the cells hold no value.
 pub(super) fn read<C: AutomergeContent>(cells: &AutomergeCells<'_>) -> Option<Json> {
+    content::<C>(cells).map(|content| content.to_json())
+}
+
+/// Like [`read`], but copies nothing.
+pub(super) fn content<C: AutomergeContent>(cells: &AutomergeCells<'_>) -> Option<Content> {
     if cells.is_empty() {
         return None;
     }

@@ -15,10 +15,11 @@ use serde_json::Value as Json;
 use self::part::JsonNode;
 use super::alignment::{ElementSource, IDENTIFYING, align};
 use super::collaborative::{
-    self, AutomergeCells, AutomergeContent, CollaborativeRules, ContentEdit, EditDraft, EditError, FieldVersion,
-    HistoryRules, KEY, Side,
+    self, AutomergeCells, AutomergeContent, CollaborativeRules, Content, ContentEdit, EditDraft, EditError,
+    FieldVersion, HistoryRules, KEY, Side, differences, enclosing_members,
 };
 use super::live::LiveEntry;
+use super::object::PathSet;
 use super::rules::{Family, KindRules, Overruling, Restore};
 use crate::clock::ReplicaId;
 
@@ -48,6 +49,19 @@ pub struct JsonEdit {
     pub begins_move: bool,
 }
 
+/// A write of a `json` field: a new value, and then operations.
+#[derive(Clone, Copy, Debug, Default, Hash)]
+pub struct JsonWrite<'a> {
+    pub value: Option<&'a Json>,
+    /// They apply in order, each to exactly the element that it names.
+    pub edits: &'a [JsonEdit],
+    /// If true, the operations also write the values that are there already.
+    pub rewrites: bool,
+    /// If this is given, the write changes nothing outside these paths, and `value` replaces only what [`read_within`]
+    /// returns for them.
+    pub within: Option<&'a PathSet>,
+}
+
 /// The [`AutomergeContent`] of a `json` field: a tree of Automerge maps and lists.
 struct JsonContent;
 
@@ -62,15 +76,22 @@ impl AutomergeContent for JsonContent {
         JsonNode::at(document, &ROOT, KEY.into()).as_ref().map(JsonNode::to_json)
     }
 
-    fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError> {
-        let old = Self::read(document);
-        JsonEditor { document }.write(&ROOT, KEY.into(), old.as_ref(), new)
+    fn set(document: &mut AutoCommit, old: Option<&Json>, new: &Json) -> Result<(), EditError> {
+        let read = if old.is_none() { Self::read(document) } else { None };
+        JsonEditor { document }.write(&ROOT, KEY.into(), old.or(read.as_ref()), new)
     }
 
-    fn diff_algorithm_version(document: &AutoCommit) -> &'static str {
-        // The versions differ only in how they change a list. So a default has the same first change in both.
-        let has_parts = matches!(document.get(ROOT, KEY), Ok(Some((_, id))) if document.length(&id) > 0);
-        if has_parts { "3" } else { "2" }
+    fn describe_set(document: &AutoCommit, old: Option<&Json>, new: &Json) -> String {
+        // The last digit is the version of the algorithm. The versions differ only in how they change a list, so a
+        // default has the same first change in both.
+        if !matches!(document.get(ROOT, KEY), Ok(Some((_, id))) if document.length(&id) > 0) {
+            return format!("{new}2");
+        }
+        let Some(old) = old else { return format!("{new}3") };
+        // An excerpt has the same differences as the whole value, so a patch and a put make the same change.
+        let differences = differences(old, new);
+        let described: Json = differences.iter().map(|(path, new)| serde_json::json!([path, new.as_slice()])).collect();
+        format!("{described}4")
     }
 
     fn may_have_lost_changes(merged: &mut AutoCommit, sides: &[&[ChangeHash]]) -> bool {
@@ -109,31 +130,50 @@ pub fn read(cells: &AutomergeCells<'_>) -> Option<Json> {
     collaborative::read::<JsonContent>(cells)
 }
 
-/// Sets the value to `new`. Writes only the parts that differ.
-pub fn set(cells: &AutomergeCells<'_>, me: ReplicaId, new: &Json) -> Result<EditDraft, EditError> {
-    edit(cells, me, Some(new), &[], false)
+/// The object with only the members that are on the way to `paths`, or below them. `None` if the value is no object,
+/// or has siblings.
+pub fn read_within(cells: &AutomergeCells<'_>, paths: &PathSet) -> Option<Json> {
+    let content = collaborative::content::<JsonContent>(cells)?;
+    if siblings(cells).is_empty() { content.excerpt(paths) } else { None }
 }
 
-/// Sets the value to `whole`, if that is given. Then applies the operations in order, each to exactly the element that
-/// it names. With `rewrites`, they also write the values that are there already.
-pub fn edit(
-    cells: &AutomergeCells<'_>,
-    me: ReplicaId,
-    whole: Option<&Json>,
-    edits: &[JsonEdit],
-    rewrites: bool,
-) -> Result<EditDraft, EditError> {
+/// Sets the value to `new`. Writes only the parts that differ.
+pub fn set(cells: &AutomergeCells<'_>, me: ReplicaId, new: &Json) -> Result<EditDraft, EditError> {
+    edit(cells, me, JsonWrite { value: Some(new), ..JsonWrite::default() })
+}
+
+pub fn edit(cells: &AutomergeCells<'_>, me: ReplicaId, write: JsonWrite<'_>) -> Result<EditDraft, EditError> {
+    let JsonWrite { value, edits, rewrites, within } = write;
     let describe =
         |edit: &JsonEdit| serde_json::json!([edit.path, edit.value.as_slice(), edit.inserts, edit.begins_move]);
     let what: Json = edits.iter().map(describe).chain([rewrites.into()]).collect();
     let what = what.to_string();
-    // A write of the whole value needs an actor of its own, and most patches can do without it.
-    let set = whole.filter(|whole| edits.is_empty() || with_members(read(cells), edits).as_ref() != Some(*whole));
-    let steps = |document: &mut AutoCommit| {
-        let mut editor = JsonEditor { document };
-        edits.chunk_by(|edit, _| edit.begins_move).try_for_each(|operation| editor.apply(operation, rewrites))
+
+    let content = collaborative::content::<JsonContent>(cells);
+    let old = match within {
+        Some(paths) => Some(content.as_ref().and_then(|it| it.excerpt(paths)).ok_or_else(|| missing(KEY))?),
+        None => value.and(content.as_ref()).map(Content::to_json),
     };
-    collaborative::draft_edit::<JsonContent>(cells, me, ContentEdit { set, steps, what: what.as_bytes(), result: None })
+    // A write of the whole value needs an actor of its own, and most patches can do without it.
+    let new = value.filter(|new| edits.is_empty() || with_members(old.clone(), edits).as_ref() != Some(*new));
+
+    // Equal writes must have the same actor, and version 0.5 derives it from the whole value.
+    let is_by_differences = cells.rules.is_gate_open;
+    let whole = match (&content, &old, new) {
+        (Some(content), Some(old), Some(new)) if within.is_some() && !is_by_differences => {
+            Some(content.clone().with(differences(old, new)).to_json())
+        }
+        _ => None,
+    };
+    let steps = |document: &mut AutoCommit| -> Result<_, EditError> {
+        let mut editor = JsonEditor { document };
+        edits.chunk_by(|edit, _| edit.begins_move).try_for_each(|operation| editor.apply(operation, rewrites))?;
+        let (Some(content), Some(old), Some(paths)) = (content, &old, within) else { return Ok(None) };
+        editor.read_again(content, enclosing_members(old, paths)).map(Some)
+    };
+    let replaced = old.as_ref().or(cells.start.as_ref()).filter(|_| is_by_differences);
+    let edit = ContentEdit { set: whole.as_ref().or(new), old: replaced, steps, what: what.as_bytes() };
+    collaborative::draft_edit::<JsonContent>(cells, me, edit)
 }
 
 /// The value after the edits. `None` unless each of them sets a member of an object that is there.
@@ -181,6 +221,17 @@ impl JsonEditor<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Brings `content` up to date, if only these members have changed.
+    fn read_again(&self, content: Content, members: Vec<Vec<String>>) -> Result<Content, EditError> {
+        let mut replacements = Vec::new();
+        for path in members {
+            let (parent, name) = self.parent_of(&path)?;
+            let value = JsonNode::at(self.document, &parent, name.into()).as_ref().map(JsonNode::to_json);
+            replacements.push((path, value));
+        }
+        Ok(content.with(replacements))
     }
 
     /// The object or list in which a path ends, and the last name of the path.

@@ -7,7 +7,8 @@ use automerge::{AutoCommit, Change, ObjId, ObjType, ROOT, ReadDoc};
 use serde_json::Value as Json;
 
 use super::collaborative::{
-    self, AutomergeCells, AutomergeContent, CollaborativeRules, ContentEdit, EditDraft, EditError, HistoryRules, KEY,
+    self, AutomergeCells, AutomergeContent, CollaborativeRules, Content, ContentEdit, EditDraft, EditError,
+    HistoryRules, KEY,
 };
 use super::rules::{Family, KindRules, Overruling, Restore};
 use super::text_diff::diff_splices;
@@ -72,7 +73,7 @@ impl AutomergeContent for TextContent {
         document.text(object(document).ok()?).ok().map(Json::from)
     }
 
-    fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError> {
+    fn set(document: &mut AutoCommit, _: Option<&Json>, new: &Json) -> Result<(), EditError> {
         set(document, &object(document)?, new.as_str().unwrap_or_default())
     }
 }
@@ -113,7 +114,7 @@ pub fn edit(cells: &AutomergeCells<'_>, me: ReplicaId, steps: &[TextEdit<'_>]) -
     }
     let what = what.finalize();
     let result = after_keystroke(cells, steps)?;
-    let steps = |document: &mut AutoCommit| -> Result<(), EditError> {
+    let steps = |document: &mut AutoCommit| -> Result<_, EditError> {
         let text = object(document)?;
         let mut len = document.length(&text);
         for step in splices {
@@ -123,12 +124,12 @@ pub fn edit(cells: &AutomergeCells<'_>, me: ReplicaId, steps: &[TextEdit<'_>]) -
             }
             len = after;
         }
-        Ok(())
+        Ok(result.map(Content::from))
     };
     collaborative::draft_edit::<TextContent>(
         cells,
         me,
-        ContentEdit { set: set.as_ref(), steps, what: what.as_bytes(), result },
+        ContentEdit { set: set.as_ref(), old: None, steps, what: what.as_bytes() },
     )
 }
 

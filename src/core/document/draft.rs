@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::plan::PlanError;
 use crate::clock::ReplicaId;
 use crate::crdt::collaborative::{AutomergeCells, EditDraft, EditError, SuffixedCellOp, WHOLE_BYTES_MAX};
-use crate::crdt::json::JsonEdit;
+use crate::crdt::json::JsonWrite;
 use crate::crdt::text_positions::{TextStep, in_code_points};
 use crate::crdt::{json, text};
 
@@ -29,12 +29,7 @@ const QUICK_EDITS_MAX: usize = 16;
 pub enum EditRequest<'a> {
     Text(&'a [TextStep<'a>]),
     Json(&'a Json),
-    /// See `json::edit`.
-    JsonEdits {
-        whole: Option<&'a Json>,
-        edits: &'a [JsonEdit],
-        rewrites: bool,
-    },
+    JsonEdits(JsonWrite<'a>),
 }
 
 /// Supplies the plan of a write with its edits of `text` and `json` fields, which can be slow to compute. It either
@@ -116,9 +111,7 @@ impl EditDrafts {
                 Err(cause) => Err(PlanError::text(name, &cause)),
             },
             EditRequest::Json(new) => json::set(cells, me, new).map_err(refused),
-            EditRequest::JsonEdits { whole, edits, rewrites } => {
-                json::edit(cells, me, whole, edits, rewrites).map_err(refused)
-            }
+            EditRequest::JsonEdits(write) => json::edit(cells, me, write).map_err(refused),
         };
         if self.mode == DraftMode::Recording {
             self.made.borrow_mut().push_back((new_value.fingerprint(name, cells), draft.clone()));
@@ -133,8 +126,8 @@ impl EditRequest<'_> {
         match self {
             Self::Text(steps) => steps.iter().map(|step| 64 + step.edit.text().len()).sum(),
             Self::Json(new) => size(new),
-            Self::JsonEdits { whole, edits, .. } => {
-                edits.iter().map(|edit| 64 + edit.value.as_ref().map_or(0, size)).chain(whole.map(size)).sum()
+            Self::JsonEdits(JsonWrite { value, edits, .. }) => {
+                edits.iter().map(|edit| 64 + edit.value.as_ref().map_or(0, size)).chain(value.map(size)).sum()
             }
         }
     }

@@ -10,6 +10,7 @@ use super::decided::OWNERS;
 use super::kinds::{kinds_of, may_have_lost_edits, possible_kind_conflicts};
 use super::packed::Document;
 use super::path;
+use super::schema::Schema;
 use super::view::{EXISTENCE_KEY, exists};
 use crate::crdt::cell::{CellKey, CellRef, REMOVED_SHARES};
 use crate::crdt::{FieldKind, counter, map};
@@ -40,6 +41,15 @@ pub fn registers_with_several_values(document: &Document) -> impl Iterator<Item 
 /// False if no register has siblings, so that no resolver has a say. This visits each cell, but decodes no value.
 pub fn may_have_siblings(document: &Document) -> bool {
     registers_with_several_values(document).next().is_some() || !possible_kind_conflicts(document).is_empty()
+}
+
+/// An excerpt whose view has all siblings of the document. This visits each cell, but decodes no value.
+pub fn contestable_part(document: &Document, schema: &Schema) -> Document {
+    let document = &*schema.merge_stray_cells(document);
+    let mixed = possible_kind_conflicts(document);
+    let of_mixed = mixed.iter().filter_map(|key| register_of(key));
+    let registers = BTreeSet::from_iter(registers_with_several_values(document).chain(of_mixed));
+    excerpt(document, registers.iter().map(|it| &**it).filter(|register| can_have_siblings(document, register)))
 }
 
 /// The register itself, or its whole field if the register is a key of a map that competes with other types.

@@ -1,8 +1,6 @@
 //! Plans a write of one field, or of one key of a map: chooses the kind, checks that the write suits it, and calls the
 //! type in [`crdt`](crate::crdt).
 
-use std::collections::BTreeSet;
-
 use serde_json::{Map, Value as Json};
 
 use super::draft::{EditDrafts, EditRequest};
@@ -20,6 +18,7 @@ use crate::crdt::counter::{self, Counter};
 use crate::crdt::extreme::{self, Extremum};
 use crate::crdt::field::{FieldKinds, is_missing, live_kinds};
 use crate::crdt::field::{TypedCell, can_continue_from_entry, continues_from, continuing_kind, live_state_of};
+use crate::crdt::json::JsonWrite;
 use crate::crdt::object::PathSet;
 use crate::crdt::object::edit::{self as object_edit, ObjectEdit};
 use crate::crdt::plan::{CrdtRefusal, OpCollector, WriteAuthor, check_depth};
@@ -134,7 +133,7 @@ impl<'p> FieldPlan<'p> {
             FieldKind::GCounter | FieldKind::PnCounter => counter::renew(&mut self.plan, seen, used.kind),
             FieldKind::Text => self.write_collaborative(seen, used.kind, EditRequest::Text(&[]), true)?,
             FieldKind::Json => {
-                let unchanged = EditRequest::JsonEdits { whole: None, edits: &[], rewrites: false };
+                let unchanged = EditRequest::JsonEdits(JsonWrite::default());
                 self.write_collaborative(seen, used.kind, unchanged, true)?;
             }
             FieldKind::GSet
@@ -508,9 +507,13 @@ impl<'p> FieldPlan<'p> {
         reading::cells(self.document, self.plan.name, self.plan.writer.replica_table)
     }
 
-    /// Like [`Self::cells`], as if the map in this field had only these keys.
-    pub fn cells_of_keys(&self, keys: &BTreeSet<String>) -> Vec<TypedCell<'p>> {
-        let cells = map_keys::cells_of_keys(self.document, self.plan.name, keys.iter().map(String::as_str));
+    /// Like [`Self::cells`], as if the map in this field had only the keys with which these paths begin. The members of
+    /// a `json` field have no cells of their own.
+    pub fn cells_within(&self, paths: &PathSet) -> Vec<TypedCell<'p>> {
+        if self.declared.is_some_and(|declared| declared.kind == FieldKind::Json) {
+            return self.cells();
+        }
+        let cells = map_keys::cells_of_keys(self.document, self.plan.name, paths.first_names());
         let mut seen = Vec::new();
         reading::unpack_cells(cells.into_iter(), self.plan.writer.replica_table, &mut seen);
         seen
@@ -663,12 +666,11 @@ fn named_elements<'r>(
 
 /// The edit that gives a `json` field this value.
 fn json_request<'r>(value: &'r Json, intent: WriteMode<'r>) -> EditRequest<'r> {
-    let WriteMode::Revise(RevisedField { steps, mentioned, .. }) = intent else { return EditRequest::Json(value) };
+    let WriteMode::Revise(revised) = intent else { return EditRequest::Json(value) };
+    let RevisedField { steps, mentioned, only_paths, .. } = revised;
+    let (value, edits) = if steps.is_empty() { (Some(value), &mentioned.scalars) } else { (None, steps) };
     let rewrites = !mentioned.parts.is_empty();
-    if steps.is_empty() {
-        return EditRequest::JsonEdits { whole: Some(value), edits: &mentioned.scalars, rewrites };
-    }
-    EditRequest::JsonEdits { whole: None, edits: steps, rewrites }
+    EditRequest::JsonEdits(JsonWrite { value, edits, rewrites, within: only_paths.as_ref() })
 }
 
 /// The kind that an undeclared field has after an increment. A missing field and a plain integer become a `pncounter`.

@@ -12,10 +12,10 @@ use super::kinds::{kinds_in_map, kinds_of};
 use super::packed::Document;
 use super::schema::Schema;
 use super::view::{DocumentView, value_of_register};
-use super::{leftovers, reading};
+use super::{json_parts, leftovers, reading};
 use crate::clock::ReplicaTable;
 use crate::crdt::cell::{CellKey, CellLookup, CellRef, FIELD_BYTES_MAX, REMOVED_SHARES};
-use crate::crdt::object::NAME_END;
+use crate::crdt::object::{NAME_END, PathSet};
 use crate::crdt::{FieldKind, Value, counter, map};
 
 const MAP: u8 = FieldKind::Map as u8;
@@ -34,6 +34,11 @@ pub enum KeyLookup<'a> {
 impl KeyLookup<'_> {
     /// Reads only the cells of this key. It does not check that the document exists.
     pub fn of(document: &Document, field: &str, key: &str, schema: &Schema, replica_table: &ReplicaTable) -> Self {
+        if json_parts::is_declared(field, schema) {
+            let paths = PathSet::from_iter([vec![key.to_owned()]]);
+            let object = json_parts::read(document, field, &paths, schema, replica_table);
+            return object.map_or(Self::Unknown, |object| Self::in_object(object, key));
+        }
         let Some(cells) = marker_and_cells_of_key(document, field, key, schema) else { return Self::Unknown };
         if cells[1..].iter().any(|cell| leftovers::are_in_cell(document, *cell)) {
             return Self::Unknown;
@@ -53,8 +58,11 @@ impl KeyLookup<'_> {
         if !view.siblings.is_empty() {
             return Self::Unknown;
         }
-        let value = object.and_then(|mut object| object.get_mut(key).map(Json::take));
-        value.map_or(Self::Missing, |value| Self::Found(Cow::Owned(value)))
+        Self::in_object(object.unwrap_or_default(), key)
+    }
+
+    fn in_object(mut object: Json, key: &str) -> Self {
+        object.get_mut(key).map_or(Self::Missing, |value| Self::Found(Cow::Owned(value.take())))
     }
 
     /// The same result, without a copy of the value.

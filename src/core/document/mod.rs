@@ -12,8 +12,8 @@
 //! [`expiry`] deletes a document after its time to live. [`collections`] lists the built-in collections, and
 //! [`json`] and [`toml`] read texts from outside. [`evolution`] checks and merges changes of a schema, and `names`
 //! applies renames. A [`path`] names a field, or one key of a map. [`leftovers`] are the cells that outlive a deletion.
-//! A [`Revision`] is a [`patch`], field by field. `named` and `map_keys` read only the parts of a document that a request
-//! names. `docs/data/merges.md` states the rules.
+//! A [`Revision`] is a [`patch`], field by field. `named`, `map_keys` and `json_parts` read only the parts of a document
+//! that a request names. `docs/data/merges.md` states the rules.
 //!
 //! This layer does not know the node's clock, or which peers are connected.
 
@@ -36,6 +36,7 @@ pub mod field_path;
 pub(crate) mod folding;
 mod infer;
 pub mod json;
+mod json_parts;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod kinds;
 pub mod leftovers;
@@ -64,7 +65,7 @@ pub use crate::crdt::cell::{CellKey, CellRef, EntryRef};
 pub use address::{Address, AddressError};
 pub use builtin::builtin;
 pub use edit::{Indivisible, PathSet};
-pub use excerpt::may_have_siblings;
+pub use excerpt::{contestable_part, may_have_siblings};
 pub use folkmoot_base::address;
 pub use map_keys::KeyLookup;
 pub use named::{NamedParts, PatchedParts};

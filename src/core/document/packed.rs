@@ -49,6 +49,21 @@ impl Document {
         self.pages.len() == other.pages.len() && self.pages.iter().zip(other.pages()).all(|(a, b)| a.ptr_eq(b))
     }
 
+    /// Calls `compute`, unless this large document or a copy of it has kept the result since its last change. Besides
+    /// the cells, the result may depend only on what `key` stands for. Only the result for the first key is kept.
+    pub fn memoized(&self, key: u64, compute: impl FnOnce() -> Option<u64>) -> Option<u64> {
+        let Some(memo) = self.pages.memo() else { return compute() };
+        if let Some((known, result)) = memo.get()
+            && *known == key
+        {
+            return *result;
+        }
+        // `get_or_init` would block other readers, and `compute` may be waiting for their memory.
+        let result = compute();
+        _ = memo.set((key, result));
+        result
+    }
+
     /// True if the document has no cells.
     pub fn is_empty(&self) -> bool {
         self.pages.is_empty()
@@ -283,6 +298,24 @@ mod tests {
         let tags: Vec<u8> = document.cells_of("ab").map(|cell| cell.key[3]).collect();
         assert_eq!(tags, [1, 2]);
         assert_eq!(document.cells_of("b").count(), 0);
+    }
+
+    #[test]
+    fn a_memoized_result_serves_all_copies_until_they_change() {
+        let key = |field| CellKey { field, tag: 1, sub: b"" }.encode();
+        let mut document = Document::default();
+        for field in ["a", "b", "c"] {
+            document.put(&key(field), &packed(1, 3_000));
+        }
+        let copy = document.clone();
+        assert_eq!(copy.memoized(0, || Some(1)), Some(1));
+        assert_eq!(document.memoized(0, || Some(2)), Some(1));
+        assert_eq!(document.memoized(1, || Some(2)), Some(2), "another key");
+        for (entries, result) in [(packed(2, 10), Some(3)), (Vec::new(), Some(4))] {
+            document.put(&key("a"), &entries);
+            assert_eq!(document.memoized(0, || result), result);
+        }
+        assert_eq!(copy.memoized(0, || None), Some(1));
     }
 
     #[test]

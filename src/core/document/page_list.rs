@@ -2,6 +2,7 @@
 //! and is then no larger than that page.
 
 use std::ops::{Deref, DerefMut};
+use std::sync::{Arc, OnceLock};
 
 use super::page::CellPage;
 
@@ -16,6 +17,21 @@ pub(super) enum PageList {
 pub(super) struct ManyPages {
     pages: Vec<CellPage>,
     next_id: u32,
+    /// The copies of a list share this until one of them changes.
+    memo: Arc<Memo>,
+}
+
+/// A key, and the result that was computed from all pages under that key.
+pub(super) type Memo = OnceLock<(u64, Option<u64>)>;
+
+impl ManyPages {
+    fn pages_mut(&mut self) -> &mut Vec<CellPage> {
+        match Arc::get_mut(&mut self.memo) {
+            Some(memo) => *memo = Memo::new(),
+            None => self.memo = Arc::default(),
+        }
+        &mut self.pages
+    }
 }
 
 const _: () = assert!(size_of::<PageList>() == size_of::<CellPage>());
@@ -29,13 +45,18 @@ impl PageList {
         }
     }
 
+    /// `None` for a single page, which is fast to read again.
+    pub fn memo(&self) -> Option<&Memo> {
+        if let Self::Many(Some(many)) = self { Some(&many.memo) } else { None }
+    }
+
     /// The page must have the id [`PageList::next_id`].
     pub fn insert(&mut self, at: usize, page: CellPage) {
         match self {
             Self::Many(None) => *self = Self::One(page),
             Self::Many(Some(many)) => {
                 many.next_id = page.id.wrapping_add(1);
-                many.pages.insert(at, page);
+                many.pages_mut().insert(at, page);
             }
             Self::One(first) => {
                 let mut pages = vec![first.clone()];
@@ -47,7 +68,7 @@ impl PageList {
 
     pub fn remove(&mut self, at: usize) {
         match self {
-            Self::Many(Some(many)) if many.pages.len() > 1 => drop(many.pages.remove(at)),
+            Self::Many(Some(many)) if many.pages.len() > 1 => drop(many.pages_mut().remove(at)),
             _ => *self = Self::default(),
         }
     }
@@ -65,7 +86,7 @@ impl From<Vec<CellPage>> for PageList {
             return pages.pop().map_or_else(Self::default, Self::One);
         }
         let next_id = pages.iter().map(|page| page.id).max().map_or(0, |id| id.wrapping_add(1));
-        Self::Many(Some(Box::new(ManyPages { pages, next_id })))
+        Self::Many(Some(Box::new(ManyPages { pages, next_id, memo: Arc::default() })))
     }
 }
 
@@ -87,7 +108,7 @@ impl DerefMut for PageList {
     fn deref_mut(&mut self) -> &mut [CellPage] {
         match self {
             Self::One(page) => std::slice::from_mut(page),
-            Self::Many(Some(many)) => &mut many.pages,
+            Self::Many(Some(many)) => many.pages_mut(),
             Self::Many(None) => &mut [],
         }
     }

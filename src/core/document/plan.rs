@@ -327,8 +327,8 @@ impl DocumentPlan<'_> {
         for revised in &revision.fields {
             check_field_name(&revised.name)?;
             let mut field = self.field(document, &revised.name);
-            let seen = match &revised.only_keys {
-                Some(keys) => field.cells_of_keys(keys),
+            let seen = match &revised.only_paths {
+                Some(paths) => field.cells_within(paths),
                 None => field.cells(),
             };
             let intent = if is_written_whole(revised) { WriteMode::Set } else { WriteMode::Revise(revised) };

@@ -74,8 +74,9 @@ pub(super) struct RevisedField {
     pub mentioned: MentionedParts,
     /// The operations of a JSON Patch that lead from `old` to `new`, if they are all inside the field.
     pub steps: Vec<JsonEdit>,
-    /// If this is set, the field is a map, and `old` and `new` are only about these keys. All others stay as they are.
-    pub only_keys: Option<BTreeSet<String>>,
+    /// If this is set, `old` and `new` are only about these keys of a map, or these members of a `json` field. All
+    /// others stay as they are.
+    pub only_paths: Option<PathSet>,
 }
 
 /// The parts of a field that a patch mentions explicitly. They are written even if their value is unchanged, so that
@@ -178,7 +179,7 @@ impl RevisedField {
             new: Some(new.into()),
             mentioned,
             steps: Vec::new(),
-            only_keys: None,
+            only_paths: None,
         }
     }
 
@@ -242,7 +243,7 @@ fn merged(mut old: JsonFields, patch: JsonFields, schema: &Schema) -> Vec<Revise
             new,
             mentioned,
             steps: Vec::new(),
-            only_keys: None,
+            only_paths: None,
         })
     };
     patch.into_iter().filter_map(revise).collect()
@@ -312,7 +313,7 @@ fn compared(mut old: JsonFields, new: JsonFields, is_wanted: impl Fn(&str) -> bo
         new,
         mentioned: MentionedParts::default(),
         steps: Vec::new(),
-        only_keys: None,
+        only_paths: None,
     };
     let written = new.into_iter().map(|(name, new)| {
         let old = old.remove(&name);

@@ -127,6 +127,14 @@ impl DocumentView {
         self
     }
 
+    /// Adds a field that the schema declares, and that has no siblings.
+    pub(super) fn insert_declared(&mut self, name: &str, value: Json, schema: &Schema) {
+        self.fields.insert(name.to_owned(), value);
+        self.defaulted.retain(|other| other != name);
+        let ttl_ms = schema.field(name).and_then(|declared| declared.ttl_ms);
+        self.ttl_ms.extend(ttl_ms.map(|ttl_ms| (name.to_owned(), ttl_ms)));
+    }
+
     /// Fields whose newest write is older than their time to live. They keep their values. `age_ms` returns the age of
     /// the newest write of a field.
     pub fn expired(&self, age_ms: impl Fn(&str) -> Option<u64>) -> Vec<String> {

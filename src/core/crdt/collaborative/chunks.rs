@@ -32,8 +32,7 @@ impl SnapshotHeader {
     }
 
     fn parse(entry: &[u8]) -> Option<Self> {
-        let (&SNAPSHOT_TYPE, mut rest) = entry.get(TYPE_AT..)?.split_first()? else { return None };
-        let mut body = take_slice(&mut rest)?;
+        let (mut body, _) = snapshot_body(entry)?;
         let mut header = Self::default();
         for _ in 0..take_number(&mut body)? {
             header.histories.extend(HistoryId::of_actor(take_slice(&mut body)?));
@@ -43,6 +42,24 @@ impl SnapshotHeader {
         }
         Some(header)
     }
+}
+
+/// The body of a snapshot, and what follows it: the changes that wait for their dependencies.
+fn snapshot_body(entry: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (&SNAPSHOT_TYPE, mut rest) = entry.get(TYPE_AT..)?.split_first()? else { return None };
+    let body = take_slice(&mut rest)?;
+    Some((body, rest))
+}
+
+/// The bytes before and after the columns of a snapshot. `None` if the entry is no snapshot.
+pub(super) fn without_columns(entry: &[u8]) -> Option<[&[u8]; 2]> {
+    let (mut body, after) = snapshot_body(entry)?;
+    for _ in 0..take_number(&mut body)? {
+        take_slice(&mut body)?;
+    }
+    let heads = take_number(&mut body)?;
+    let columns = body.get(heads.checked_mul(32)?..)?;
+    Some([&entry[..entry.len() - after.len() - columns.len()], after])
 }
 
 /// The changes in one entry of the changes cell, in their order. An edit that sets a value and then edits it has two.

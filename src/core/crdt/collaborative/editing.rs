@@ -4,7 +4,7 @@
 //! Automerge numbers the changes of each *actor*, and two different changes must never get the same number. So an actor
 //! is no fixed name of a writer, who could remove the field and create it again:
 //!
-//! - A write of the whole value has an actor of its own, a hash of the content before and after it. So two replicas
+//! - A write of the whole value has an actor of its own, a hash of the history and of what it writes. So two replicas
 //!   that write the same value at the same time make the same change, and merging them does not double the text.
 //! - Any other edit continues with the actor of its writer's last change, while that change is a live entry. Otherwise
 //!   it takes a new actor. Automerge is slow with thousands of actors, and each takes more space than a keystroke.
@@ -20,8 +20,8 @@ use super::cache::{self, LoadedState};
 use super::chunks::{SnapshotHeader, changes_in};
 use super::loading::{self, Reading};
 use super::{
-    AutomergeCells, AutomergeContent, CHANGES, EditError, EntryHash, EntryHashes, PREVIOUS, SuffixedCellOp,
-    WHOLE_BYTES_MAX, bytes, hash_entry, hash_previous, sorted,
+    AutomergeCells, AutomergeContent, CHANGES, Content, EditError, EntryHash, EntryHashes, PREVIOUS, SuffixedCellOp,
+    WHOLE_BYTES_MAX, bytes, hash, hash_entry, sorted,
 };
 use crate::clock::ReplicaId;
 use crate::crdt::live::{CellOp, CellState, LiveEntry};
@@ -59,18 +59,19 @@ enum EditPayload {
 pub(in crate::crdt) struct ContentEdit<'a, F> {
     /// If this is given, it first replaces the whole value.
     pub set: Option<&'a Json>,
-    /// Then these steps edit the result.
+    /// The value that `set` replaces, if the caller knows it. See [`AutomergeContent::set`].
+    pub old: Option<&'a Json>,
+    /// Then these steps edit the result. They return the value after the edit, if they can tell it without reading the
+    /// whole document.
     pub steps: F,
     /// Distinguishes these steps from other edits of the same document.
     pub what: &'a [u8],
-    /// The value after the edit, if the caller knows it. That saves reading the whole document.
-    pub result: Option<Json>,
 }
 
 pub(in crate::crdt) fn draft_edit<C: AutomergeContent>(
     cells: &AutomergeCells<'_>,
     me: ReplicaId,
-    edit: ContentEdit<'_, impl FnOnce(&mut AutoCommit) -> Result<(), EditError>>,
+    edit: ContentEdit<'_, impl FnOnce(&mut AutoCommit) -> Result<Option<Content>, EditError>>,
 ) -> Result<EditDraft, EditError> {
     let made_on = cells.entry_hashes();
     let before = cache::reading::<C>(cells, &made_on)?;
@@ -80,11 +81,14 @@ pub(in crate::crdt) fn draft_edit<C: AutomergeContent>(
     };
 
     let mut changes = Vec::new();
-    for new in cells.start.iter().chain(edit.set) {
-        changes.extend(set_whole::<C>(&mut document, new)?);
+    if let Some(start) = &cells.start {
+        changes.extend(set_whole::<C>(&mut document, None, start)?);
+    }
+    if let Some(new) = edit.set {
+        changes.extend(set_whole::<C>(&mut document, edit.old, new)?);
     }
     let actor = own_actor(cells, &mut document, me, edit.what);
-    (edit.steps)(document.set_actor(actor))?;
+    let result = (edit.steps)(document.set_actor(actor))?;
     changes.extend(commit(&mut document).unwrap_or_default());
 
     // Even a write of the shown value ends a conflict.
@@ -93,7 +97,7 @@ pub(in crate::crdt) fn draft_edit<C: AutomergeContent>(
         keep(made_on.clone(), cells.bytes(), before, document);
         return Ok(EditDraft { made_on, edit: EditPayload::Nothing });
     }
-    let content = edit.result.or_else(|| C::read(&document));
+    let content = result.or_else(|| C::read(&document).map(Content::from));
     let after = Arc::new(Reading { content, ..Reading::default() });
     let mut hashes = made_on.clone();
 
@@ -118,13 +122,13 @@ pub(in crate::crdt) fn draft_edit<C: AutomergeContent>(
         return Ok(EditDraft { made_on, edit: EditPayload::Snapshot(snapshot) });
     }
 
-    let content = after.content.as_ref().unwrap_or(&Json::Null);
+    let content = after.content.as_ref().map(Content::to_json).unwrap_or_default();
     let full = SnapshotHeader::of(&snapshot).histories.pop_last().unwrap_or_default();
-    let mut document = full.successor(content).base(C::EMPTY)?;
-    set_whole::<C>(&mut document, content)?;
+    let mut document = full.successor(&content).base(C::EMPTY)?;
+    set_whole::<C>(&mut document, None, &content)?;
     let first = document.save();
     hashes.snapshots = BTreeSet::from([hash_entry(&first)]);
-    hashes.previous = BTreeSet::from([hash_previous(&snapshot)]);
+    hashes.previous = BTreeSet::from([hash_entry(&snapshot)]);
     keep(hashes, first.len(), after, document);
     Ok(EditDraft { made_on, edit: EditPayload::NewHistory { first, previous: snapshot } })
 }
@@ -141,16 +145,20 @@ fn is_snapshot_due(cells: &AutomergeCells<'_>, change_len: usize) -> bool {
 }
 
 /// Writes a whole value, by a change that is the same for all writers.
-fn set_whole<C: AutomergeContent>(document: &mut AutoCommit, new: &Json) -> Result<Vec<u8>, EditError> {
-    let what = format!("{new}{}", C::diff_algorithm_version(document));
+fn set_whole<C: AutomergeContent>(
+    document: &mut AutoCommit,
+    old: Option<&Json>,
+    new: &Json,
+) -> Result<Vec<u8>, EditError> {
+    let what = C::describe_set(document, old, new);
     let actor = derive_actor_id(&document.get_heads(), what.as_bytes());
-    C::set(document.set_actor(actor), new)?;
+    C::set(document.set_actor(actor), old, new)?;
     Ok(commit(document).unwrap_or_default())
 }
 
 /// The actor for a change that only `me` makes.
 fn own_actor(cells: &AutomergeCells<'_>, document: &mut AutoCommit, me: ReplicaId, what: &[u8]) -> ActorId {
-    let writer = &hash_entry(&me.to_bytes())[..WRITER_BYTES];
+    let writer = &hash(&me.to_bytes())[..WRITER_BYTES];
     let own_entries = sorted(&cells.changes).into_iter().rev().filter(|entry| entry.replica == me);
     let mut own_changes = own_entries.filter_map(|entry| changes_in(entry.value).last());
     if let Some(last) = own_changes.find(|change| change.actor_id().to_bytes().ends_with(writer))

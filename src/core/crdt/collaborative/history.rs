@@ -78,7 +78,7 @@ impl HistoryId {
     /// The history that follows this one, and begins with `content`.
     pub fn successor(self, content: &Json) -> Self {
         let input = [self.actor().to_bytes(), content.to_string().as_bytes()].concat();
-        Self { earlier: self.earlier.saturating_add(1), hash: super::hash_entry(&input) }
+        Self { earlier: self.earlier.saturating_add(1), hash: super::hash(&input) }
     }
 
     /// A document that has only the base of this history.

@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 
 use super::chunks::{SnapshotHeader, changes_in};
 use super::history::HistoryId;
-use super::{AutomergeCells, AutomergeContent, EntryHash, FieldVersion, hash_entry, sorted};
+use super::{AutomergeCells, AutomergeContent, Content, EntryHash, FieldVersion, hash_entry, sorted};
 
 /// Why a late side has lost.
 pub(super) const LATE: &str = "another write started a new history of the field, into which this edit cannot merge";
@@ -20,7 +20,7 @@ pub(super) const LATE: &str = "another write started a new history of the field,
 #[derive(Debug, Default)]
 pub(super) struct Reading {
     /// `None` if the entries hold no value.
-    pub content: Option<Json>,
+    pub content: Option<Content>,
     /// The sides, if `content` lacks a change of one of them.
     pub versions: Vec<FieldVersion>,
     /// The entries with changes whose dependencies are gone, or have not arrived.
@@ -155,7 +155,7 @@ fn read<C: AutomergeContent>(
         versions.extend(late.iter().map(|side| late_version::<C>(side, content.as_ref())));
     }
     let is_derived = has_previous || !late.is_empty() || !unattached.is_empty() || document.get_heads() != heads;
-    Ok((document, Reading { content, versions, unattached, is_derived }))
+    Ok((document, Reading { content: content.map(Content::from), versions, unattached, is_derived }))
 }
 
 /// The entries on which no change builds, each with its heads. `heads` are those of the sum of all entries.

@@ -210,6 +210,20 @@ fn automerge_alone_shows_the_newest_history_too() {
     assert_eq!([text_of(&loaded), both.text()], ["new first"; 2]);
 }
 
+/// The value in the entries themselves, without the cache.
+pub(in crate::crdt) fn load<C: AutomergeContent>(cells: &AutomergeCells<'_>) -> Option<Json> {
+    Some(loading::load::<C>(cells).unwrap().1.content?.to_json())
+}
+
+#[test]
+fn a_snapshot_is_recognized_without_its_columns() {
+    let [one, other] = [7, 8].map(|seed| Field::default().edited(1, TextEdit::Set(&long(seed, 10_000))));
+    let [one, other] = [&one, &other].map(|field| field.cells().snapshots.live[0].value);
+    assert!(chunks::without_columns(one).unwrap().concat().len() < 200);
+    assert_ne!(hash_entry(one), hash_entry(other));
+    assert_ne!(hash_entry(one), hash_entry(&[one, b"a change that waits"].concat()));
+}
+
 fn text_of(document: &AutoCommit) -> String {
     use automerge::ReadDoc;
     document.text(document.get(automerge::ROOT, KEY).unwrap().unwrap().1).unwrap()
@@ -223,7 +237,8 @@ fn a_late_edit_writes_about_as_many_bytes_as_an_early_one() {
         let progress =
             json::JsonEdit { path: vec!["progress".into()], value: Some(n.into()), inserts: false, begins_move: false };
         let whole = serde_json::json!({ "progress": n });
-        field.after(1, json::edit(&field.cells(), replica(1), Some(&whole), &[progress], true))
+        let write = json::JsonWrite { value: Some(&whole), edits: &[progress], rewrites: true, within: None };
+        field.after(1, json::edit(&field.cells(), replica(1), write))
     };
     for edit in [&keystroke as &dyn Fn(&Field, usize) -> Field, &report] {
         let mut field = Field::default();

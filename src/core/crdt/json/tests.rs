@@ -1,5 +1,5 @@
 use super::*;
-use crate::crdt::collaborative::tests::{Field, replica};
+use crate::crdt::collaborative::tests::{Field, load, replica};
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -102,7 +102,11 @@ fn an_element_with_a_name_exists_once_unless_a_writer_repeats_it() {
         let path = vec![n.to_string(), "name".to_owned()];
         first.after(
             n,
-            edit(&first.cells(), replica(n), None, &[JsonEdit { path, ..step(0, Some(json!("c")), false) }], false),
+            edit(
+                &first.cells(),
+                replica(n),
+                operations(&[JsonEdit { path, ..step(0, Some(json!("c")), false) }], false),
+            ),
         )
     };
     assert_eq!(read(&renamed(0).joined(&renamed(1)).cells()), Some(json!([{"name": "c"}])));
@@ -144,11 +148,15 @@ fn sorting_elements_without_names_undoes_no_removal() {
 fn a_move_and_a_new_order_both_write_a_pointer() {
     let first = edited(&Field::default(), 1, &json!([{"id": 1}, {"id": 2}]));
     let cells = first.cells();
-    let patched = edit(&cells, replica(1), None, &moving(0, 1, json!({"id": 1})), true);
+    let patched = edit(&cells, replica(1), operations(&moving(0, 1, json!({"id": 1})), true));
     for draft in [patched, set(&cells, replica(1), &json!([{"id": 2}, {"id": 1}]))] {
         let document = AutoCommit::load(first.after(1, draft).cells().snapshots.live[0].value).unwrap();
         assert!(document.length(ROOT) > 1, "the root names the list with the pointer");
     }
+}
+
+fn operations(edits: &[JsonEdit], rewrites: bool) -> JsonWrite<'_> {
+    JsonWrite { edits, rewrites, ..JsonWrite::default() }
 }
 
 fn step(index: usize, value: Option<Json>, inserts: bool) -> JsonEdit {
@@ -183,9 +191,64 @@ proptest! {
             let inserts = then == 3;
             list.splice(to..to + usize::from(!inserts), value.clone());
             let edits = [moving(from, to, moved), vec![step(to, value, inserts)]].concat();
-            let draft = edit(&field.cells(), replica(1), None, &edits, true);
+            let draft = edit(&field.cells(), replica(1), operations(&edits, true));
             field = field.after(1, draft);
             prop_assert_eq!(read(&field.cells()), Some(json!(list)));
         }
     }
+}
+
+/// Puts `new` at a path, or removes the member, as a merge patch does that reads only this path.
+fn patch_within(cells: &AutomergeCells<'_>, path: &[&str], new: &Json) -> Result<EditDraft, EditError> {
+    let paths = PathSet::from_iter([Vec::from_iter(path.iter().map(|name| name.to_string()))]);
+    let mut value = read_within(cells, &paths).unwrap();
+    json_patch::merge(&mut value, &merge_patch(path, new));
+    edit(cells, replica(1), JsonWrite { value: Some(&value), within: Some(&paths), ..JsonWrite::default() })
+}
+
+fn merge_patch(path: &[&str], new: &Json) -> Json {
+    path.iter().rev().fold(new.clone(), |inner, name| json!({ *name: inner }))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+    #[test]
+    fn a_write_of_an_excerpt_stores_the_same_as_a_write_of_the_whole_value(
+        is_gate_open in any::<bool>(),
+        patches in prop::collection::vec(
+            (prop::collection::vec(prop::sample::select(vec!["a", "b", "c"]), 1..4), any_json()),
+            1..12,
+        ),
+    ) {
+        let mut expected = json!({"a": {"a": {"b": 1, "c": [1]}, "b": 2}, "b": [1, 2]});
+        let mut field = edited(&Field::default(), 1, &expected);
+        for (path, new) in patches {
+            json_patch::merge(&mut expected, &merge_patch(&path, &new));
+            let cells = AutomergeCells { rules: HistoryRules { is_gate_open, ..Default::default() }, ..field.cells() };
+            let of_whole = set(&cells, replica(1), &expected);
+            // This one comes last, so that the cache has its result.
+            let of_excerpt = patch_within(&cells, &path, &new);
+            prop_assert_eq!(&of_excerpt, &of_whole);
+            drop(cells);
+            field = field.after(1, of_excerpt);
+            prop_assert_eq!(read(&field.cells()), Some(expected.clone()));
+            prop_assert_eq!(load::<JsonContent>(&field.cells()), Some(expected.clone()));
+        }
+    }
+}
+
+#[test]
+fn an_edit_of_one_key_neither_reads_nor_copies_the_others() {
+    let hosts: Json = (0..100).map(|n| (format!("host-{n}"), json!(n))).collect();
+    let mut field = edited(&Field::default(), 1, &json!({ "hosts": hosts }));
+    let content = |field: &Field| collaborative::content::<JsonContent>(&field.cells()).unwrap();
+    let first = content(&field);
+    for (name, new) in [("host-7", json!("seven")), ("host-8", json!(null)), ("host-new", json!({"disks": [1]}))] {
+        let draft = patch_within(&field.cells(), &["hosts", name], &new);
+        field = field.after(1, draft);
+        assert!(content(&field).shares_base_with(&first), "{name}");
+    }
+    let paths = ["host-7", "host-8", "host-9"].map(|name| vec!["hosts".to_owned(), name.to_owned()]);
+    let excerpt = read_within(&field.cells(), &paths.into_iter().collect());
+    assert_eq!(excerpt, Some(json!({"hosts": {"host-7": "seven", "host-9": 9}})));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 /// Paths into a JSON object. Each path has the names of the members that lead to one place.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PathSet(BTreeSet<Vec<String>>);
 
 impl PathSet {
@@ -28,6 +28,12 @@ impl PathSet {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Vec<String>> {
         self.0.iter()
+    }
+
+    /// The names with which the paths begin, each once.
+    pub(crate) fn first_names(&self) -> impl Iterator<Item = &str> {
+        let names = self.0.iter().filter_map(|path| path.first());
+        BTreeSet::from_iter(names.map(String::as_str)).into_iter()
     }
 
     /// True if the set has this path, or one that leads to it.

@@ -7,8 +7,8 @@ use super::replicated_document::*;
 use crate::document::*;
 
 const KEYS: [&str; 4] = ["a", "ab", "b", ""];
-/// An undeclared field, a map of counters, and a field whose type is no map.
-const FIELDS: [&str; 3] = ["tree", "usage", "phase"];
+/// An undeclared field, a map of counters, a field whose type is no map, and a `json` field.
+const FIELDS: [&str; 4] = ["tree", "usage", "phase", "config"];
 
 fn json_patch(steps: Json) -> json_patch::Patch {
     serde_json::from_value(steps).unwrap()
@@ -34,7 +34,8 @@ fn patch() -> impl Strategy<Value = Patch> {
 
 fn start(other_keys: usize) -> Json {
     let tree = Map::from_iter((0..other_keys).map(|n| (format!("key-{n}"), json!("x".repeat(500)))));
-    json!({ "tree": tree, "usage": { "a": 3, "b": 4 }, "phase": { "a": 1 } })
+    let config = json!({ "a": { "a": 0, "z": [1] }, "b": [1], "z": 1 });
+    json!({ "tree": tree, "usage": { "a": 3, "b": 4 }, "phase": { "a": 1 }, "config": config })
 }
 
 /// Makes sure that no lookup contradicts the whole view.
@@ -51,6 +52,8 @@ fn check_lookups(world: &ReplicatedDocument, at: usize) {
         assert!(!view.has_siblings(field, None) && !view.has_siblings(field, Some(key)), "{field}.{key}");
     }
     assert!(may_have_siblings(document) || view.siblings.is_empty());
+    let contestable = contestable_part(document, &world.schema);
+    assert_eq!(DocumentView::of(&contestable, &world.schema, replica_table).unwrap().siblings, view.siblings);
 }
 
 /// Plans a patch in both ways, and applies it.
@@ -119,4 +122,20 @@ fn a_patch_and_a_lookup_read_only_their_keys() {
     assert_eq!(written(Indivisible::new()), Some(json!({ "tree": { "key-7": 7 } })));
     // An indivisible object needs all keys, also the contested one.
     assert_eq!(written([vec!["tree".to_owned()]].into_iter().collect()), None);
+}
+
+#[test]
+fn a_patch_of_a_json_field_reads_only_the_members_on_its_way() {
+    let world = ReplicatedDocument::new(1).holding(start(1));
+    let Replica { document, replica_table, .. } = &world.replicas[0];
+    let replace = json_patch(json!([{ "op": "replace", "path": "/config/a/a", "value": 7 }]));
+    for patch in
+        [Patch::Merge(json!({ "config": { "a": { "a": 7 } } })), Patch::Json(replace.clone()), Patch::Update(replace)]
+    {
+        let parts = PatchedParts::read(&patch, &Indivisible::new(), document, &world.schema, replica_table).unwrap();
+        let written = parts.revise(patch, &world.schema, false).unwrap().into_values();
+        assert_eq!(Json::from(written), json!({ "config": { "a": { "a": 7 } } }));
+    }
+    let lookup = KeyLookup::of(document, "config", "z", &world.schema, replica_table);
+    assert!(matches!(lookup, KeyLookup::Found(value) if *value == 1));
 }
