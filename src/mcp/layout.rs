@@ -9,14 +9,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use folkmoot_contract::{MemoryReview, Op};
 use folkmoot_core::document::Address;
-pub(crate) use folkmoot_node::fleet::knowledge::{ENTITIES, OBSERVATIONS};
+pub(crate) use folkmoot_node::fleet::knowledge::{ENTITIES, OBSERVATIONS, RELATIONS};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::graph::{Disputed, Entity, Relation};
 use crate::tool::shown;
 
-pub(crate) const RELATIONS: &str = "relations/";
 const CREATED: &str = "created";
 /// An id that starts with this character is a hash.
 const HASHED: char = '~';

@@ -189,6 +189,7 @@ pub(crate) async fn scan_relations_of(
     if names.is_empty() {
         return Ok(());
     }
+    // The node answers a filter of this form from its indexes of both ends.
     let filter = format!("from in {0} || to in {0}", json!(names));
     scan(call, RELATIONS, Some(filter), |id, stored: StoredRelation| {
         if names.contains(&*stored.relation.from) || names.contains(&*stored.relation.to) {

@@ -1,4 +1,5 @@
-//! Maintains the secondary indexes that schemas declare. They are in memory only, and hold the values that readers see.
+//! Maintains the secondary indexes that schemas declare, and those that the node requests for its own applications.
+//! They are in memory only, and hold the values that readers see.
 //!
 //! A write only marks its document as dirty. The dirty documents are indexed together when there are enough of them, or
 //! when a search needs the indexes. This is faster, because the cache misses of the documents in a group overlap.
@@ -60,6 +61,8 @@ pub struct SecondaryIndexes {
     dropped: Vec<DroppedIndex>,
     /// The collections whose indexes did not fit into the memory.
     given_up: BTreeSet<Box<str>>,
+    /// The paths that get an index whatever the schema of their collection says.
+    requested: BTreeMap<Box<str>, &'static [&'static str]>,
     /// Counts the steps that changed an index.
     version: u64,
 }
@@ -180,6 +183,17 @@ impl SecondaryIndexes {
         }
     }
 
+    /// True after [`Replica::request_indexes`](super::Replica::request_indexes) for this collection.
+    pub fn is_requested(&self, collection: &str) -> bool {
+        self.requested.contains_key(collection)
+    }
+
+    pub(super) fn request(&mut self, collection: &str, paths: &'static [&'static str], cx: &mut IndexingContext<'_>) {
+        if self.requested.insert(collection.into(), paths) != Some(paths) {
+            self.declare(collection, cx);
+        }
+    }
+
     /// Declares the indexes of all collections, after a start.
     pub(super) fn declare_all(&mut self, cx: &mut IndexingContext<'_>) {
         let with_schema = cx.schemas.active().map(|(collection, _)| collection);
@@ -190,10 +204,15 @@ impl SecondaryIndexes {
     /// Follows a change of a schema. All documents are read again, because a new type can change their values.
     pub(super) fn declare(&mut self, collection: &str, cx: &mut IndexingContext<'_>) {
         let schema = cx.schemas.of(collection).0.clone();
-        let names: Vec<&str> = match &schema.index[..] {
+        let mut names: Vec<&str> = match &schema.index[..] {
             [] => cx.config.hooks.indexes(collection, cx.schemas.hash(collection)).to_vec(),
             declared => declared.iter().map(String::as_str).collect(),
         };
+        for path in self.requested.get(collection).copied().unwrap_or_default() {
+            if !names.contains(path) {
+                names.push(path);
+            }
+        }
         if self.tables.is_empty() {
             // A new table reads all its documents anyway.
             cx.state.read_changes(&mut self.position);
@@ -261,9 +280,11 @@ impl SecondaryIndexes {
 
     /// True if [`SecondaryIndexes::index_backlog`] has work to do.
     pub(super) fn has_backlog(&self, hooks: &Hooks) -> bool {
-        let is_due = |table: &CollectionIndexes| table.has_work() && !table.schema.index.is_empty();
+        let is_due = |collection: &str, table: &CollectionIndexes| {
+            table.has_work() && (!table.schema.index.is_empty() || self.is_requested(collection))
+        };
         let is_simulated = hooks.indexed().next().is_some();
-        !is_simulated && !self.dropped.is_empty() || self.tables.values().any(is_due)
+        !is_simulated && !self.dropped.is_empty() || self.tables.iter().any(|(name, table)| is_due(name, table))
     }
 
     /// Does one portion of the remaining work.

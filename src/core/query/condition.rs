@@ -186,6 +186,19 @@ impl Condition {
             _ => None,
         }
     }
+
+    /// Ranges for some `indexed` paths. If the condition is true, at least one of these paths has a key in its range.
+    pub fn alternatives(&self, indexed: &[FieldPath]) -> Option<Vec<(FieldPath, KeyRanges)>> {
+        match self {
+            Self::And(both) => both.iter().find_map(|part| part.alternatives(indexed)),
+            Self::Or(both) => {
+                let mut either = both[0].alternatives(indexed)?;
+                either.extend(both[1].alternatives(indexed)?);
+                Some(either)
+            }
+            _ => indexed.iter().find_map(|path| self.ranges(path).map(|ranges| vec![(path.clone(), ranges)])),
+        }
+    }
 }
 
 fn contains(path: &FieldPath, wanted: &str, document: &dyn FieldSource) -> Result<bool, UndecidedReason> {

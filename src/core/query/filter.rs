@@ -140,6 +140,12 @@ impl Filter {
         self.condition.ranges(path)
     }
 
+    /// Ranges of keys for some of the `indexed` paths, of which a matching document meets at least one, as in
+    /// `from == "a" || to == "a"`. `None` if a document can match whatever it has at these paths.
+    pub fn alternatives(&self, indexed: &[FieldPath]) -> Option<Vec<(FieldPath, KeyRanges)>> {
+        self.condition.alternatives(indexed)
+    }
+
     /// The paths at which a matching document has one of a few values, each with the keys of these values.
     pub fn required_keys(&self) -> Vec<(&FieldPath, Vec<SortKey>)> {
         self.condition.required_keys()

@@ -160,7 +160,8 @@ impl KeyRanges {
         Self::of(low.clone()..high.successor())
     }
 
-    pub(super) fn equal(literal: &Json) -> Self {
+    /// The keys of the values that equal `literal`.
+    pub fn equal(literal: &Json) -> Self {
         Self::of(equal_keys(literal).0)
     }
 

@@ -18,6 +18,10 @@ use super::{Item, split_list_number};
 pub const COLLECTION: &str = "knowledge";
 /// In a memory, the ids of the entities start with this text.
 pub const ENTITIES: &str = "entities/";
+/// The start of the ids of the relations between the entities of a memory.
+pub const RELATIONS: &str = "relations/";
+/// The fields in which a relation names its two entities.
+pub const RELATION_ENDS: &[&str] = &["from", "to"];
 /// The map of an entity that has its observations.
 pub const OBSERVATIONS: &str = "observations";
 /// The collection with the vectors of observations.

@@ -11,6 +11,8 @@ use crate::presence::PresenceFields;
 use crate::workers::worker_of;
 
 pub(super) const FIELD: &str = "automatic";
+/// The paths at which an automatic worker names its host, and the node on that host.
+pub const HOST_PATHS: &[&str] = &["automatic.host", "automatic.node"];
 /// The field in which a node names its host, if the two names differ.
 pub const HOSTNAME: &str = "hostname";
 /// Claims add no worker if there are this many. It is half of the number that one request reads, so that a request

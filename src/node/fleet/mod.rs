@@ -7,6 +7,7 @@ pub(crate) mod capacity;
 
 pub(crate) mod embedded;
 pub(crate) mod host;
+mod hosted_workers;
 pub(crate) mod instances;
 pub mod knowledge;
 

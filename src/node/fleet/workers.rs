@@ -28,6 +28,7 @@ use crate::data::DataNode;
 use crate::data::read::ResolvedDocument;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody};
 use crate::fleet::capacity::Capacities;
+use crate::fleet::hosted_workers::HostedWorkers;
 use crate::fleet::presence::Heartbeat;
 use crate::fleet::tasks::Tasks;
 use crate::fleet::vms::Vms;
@@ -173,9 +174,7 @@ impl Workers {
     pub async fn drain(&self, id: &str) -> Result<Receipt, Error> {
         free_worker_name(&self.node, id, false).await?;
         // A host without a node is known only through its workers.
-        let is_on_it =
-            |(name, resolved): (String, ResolvedDocument)| self.worker(&name, &resolved).hosts().any(|host| host == id);
-        if self.document(id).is_err() && self.node.documents(COLLECTION, None).any(is_on_it) {
+        if self.document(id).is_err() && !HostedWorkers::of(&self.node).on(id).is_empty() {
             record_implicit_heartbeat(
                 &self.node,
                 ImplicitHeartbeat { worker: id, host: None, node: None, may_write: true },
@@ -200,20 +199,19 @@ impl Workers {
 
     /// Counts the tasks and VMs that a worker has. A host also has those of its automatic workers.
     pub fn work(&self, id: &str) -> Result<WorkerWork, Error> {
-        self.without_figures(id)?;
+        let mut workers = vec![(id.to_owned(), self.document(id)?)];
+        workers.extend(HostedWorkers::of(&self.node).on(id));
         let stale = !self.node.read_replica(|replica| replica.membership().is_up_to_date_with_quorum(self.node.now()));
         let mut names = BTreeSet::new();
         let mut tasks = BTreeSet::new();
-        for (name, resolved) in self.node.documents(COLLECTION, None) {
+        for (name, resolved) in workers {
             let worker = self.worker(&name, &resolved);
-            if name == id || worker.hosts().any(|host| host == id) {
-                // A dead worker never corrects its last report.
-                if worker.alive {
-                    tasks.extend(worker.running_tasks);
-                }
-                tasks.extend(self.claimed_by(&name));
-                names.insert(name);
+            // A dead worker never corrects its last report.
+            if worker.alive {
+                tasks.extend(worker.running_tasks);
             }
+            tasks.extend(self.claimed_by(&name));
+            names.insert(name);
         }
         // A VM may still run after its lease has ended. It counts until its worker reports the stop.
         let vms = self.node.documents(vms::COLLECTION, None).filter(|(id, resolved)| {
@@ -237,7 +235,7 @@ impl Workers {
         Ok(WorkerFigures::of(&self.node).add_to(worker, &resolved.view.fields))
     }
 
-    /// Like [`Workers::get`], but without the counts of its tasks, for which a host needs a pass over all workers.
+    /// Like [`Workers::get`], but without the counts of its tasks, for which a host must read its automatic workers.
     pub(crate) fn without_figures(&self, id: &str) -> Result<Worker, Error> {
         let resolved = self.document(id)?;
         Ok(self.with_metrics(self.with_claims(id, &resolved), &resolved))

@@ -62,6 +62,13 @@ impl Replica {
         self.indexes.index_recent(collection, &mut lend!(indexes, self));
     }
 
+    /// Indexes these paths of a collection, beside those of its schema, for as long as this replica runs. A large
+    /// collection gets the indexes only after some ticks.
+    pub fn request_indexes(&mut self, collection: &str, paths: &'static [&'static str], now: Now) {
+        self.indexes.request(collection, paths, &mut lend!(indexes, self));
+        self.finish_step(now);
+    }
+
     /// Reads all documents that the engine itself uses. Runs when the node starts.
     pub(super) fn reread_system_documents(&mut self, now: Now) {
         for collection in READ_BY_ENGINE {

@@ -3,7 +3,7 @@
 //! `request` has [`Query`] and [`Node::find`](crate::Node::find). `scan` visits the documents that match, with an
 //! index if there is one. `search` makes a page from them, and `sorted` makes a page in the order of field values.
 //! `cursors` keeps that order between pages. `groups` counts and adds up. `validation` detects typos and wrong types.
-//! `scheduler` shares the threads.
+//! `scheduler` shares the threads. `builtin_indexes` has the indexes that no schema declares.
 //! `defaults` supplies the values that a task does not store, and `unstored` refuses those of a worker.
 //!
 //! `nearest` finds documents by their embeddings. `matrix` keeps a compressed copy of them.
@@ -12,6 +12,7 @@
 //! their memory with the originals. It evaluates the filter without the lock. All copies show one
 //! snapshot.
 
+mod builtin_indexes;
 mod cursors;
 mod defaults;
 pub(crate) mod embedder;

@@ -125,7 +125,7 @@ impl<'a> SearchScan<'a> {
         }
         let selection = self.selection(after);
         restrictions.iter().for_each(|(path, _)| self.record_index_use(path));
-        match self.lookup(restrictions, after) {
+        match self.lookup(restrictions, after).or_else(|| self.lookup_alternatives(after)) {
             Some(copies) => self.visit_matching(Box::new([Ok(copies)].into_iter()), visit),
             None => self.visit_matching(self.slices(&selection, restrictions), visit),
         }
@@ -293,6 +293,11 @@ impl<'a> SearchScan<'a> {
 
     /// The restrictions of the filter on indexed fields.
     pub fn restrictions(&self, filter: &Filter) -> Vec<IndexRestriction> {
+        self.indexed_paths().into_iter().filter_map(|path| filter.ranges(&path).map(|ranges| (path, ranges))).collect()
+    }
+
+    /// The paths whose indexes this search can use.
+    fn indexed_paths(&self) -> Vec<FieldPath> {
         if self.past.is_some() {
             return Vec::new();
         }
@@ -300,8 +305,7 @@ impl<'a> SearchScan<'a> {
         let paths: Vec<FieldPath> =
             replica.indexes().of(self.collection, replica.documents()).iter().map(|field| field.path.clone()).collect();
         drop(replica);
-        let stored = paths.into_iter().filter(|path| !self.has_default(path));
-        stored.filter_map(|path| filter.ranges(&path).map(|ranges| (path, ranges))).collect()
+        paths.into_iter().filter(|path| !self.has_default(path)).collect()
     }
 
     /// Copies the documents whose ids the filter lists, sorted by name. `None` if it lists none.
@@ -319,6 +323,36 @@ impl<'a> SearchScan<'a> {
         let sieve = self.sieve(&replica, restrictions);
         let mut numbers = sieve.iter().find_map(|(index, ranges)| index.lookup(ranges, LOOKUP_MAX))?;
         numbers.retain(|number| passes(&sieve, *number));
+        drop(sieve);
+        self.copy_numbered(replica, numbers, after)
+    }
+
+    /// Like [`SearchScan::lookup`], for a filter whose `||` joins conditions on different indexed fields.
+    fn lookup_alternatives(&self, after: Option<&str>) -> Option<Vec<CandidateDocument>> {
+        let alternatives = self.filter.as_ref()?.alternatives(&self.indexed_paths())?;
+        let replica = self.read_indexed();
+        let indexes = self.sieve(&replica, &alternatives);
+        if indexes.len() < alternatives.len() {
+            return None;
+        }
+        let mut numbers = Vec::new();
+        for (index, ranges) in indexes {
+            numbers.extend(index.lookup(ranges, LOOKUP_MAX - numbers.len())?);
+        }
+        numbers.sort_unstable();
+        numbers.dedup();
+        let copies = self.copy_numbered(replica, numbers, after)?;
+        alternatives.iter().for_each(|(path, _)| self.record_index_use(path));
+        Some(copies)
+    }
+
+    /// Copies the documents that an index has found under this lock, sorted by name. `None` if they are too large.
+    fn copy_numbered(
+        &self,
+        replica: ReplicaReadGuard<'_>,
+        numbers: Vec<u32>,
+        after: Option<&str>,
+    ) -> Option<Vec<CandidateDocument>> {
         replica.state().prefetch(&numbers);
         let mut copies = Vec::with_capacity(numbers.len());
         let mut pages = 0;
@@ -329,7 +363,6 @@ impl<'a> SearchScan<'a> {
                 copies.push((name.clone(), document.clone()));
             }
         }
-        drop(sieve);
         Some(self.snapshot.borrow_mut().rewind(self.node, replica, copies, &self.scope, after, None))
     }
 

@@ -63,6 +63,7 @@ pub(super) fn search(
     if paging.after.is_none() {
         walk.check_names(query, &columns)?;
     }
+    walk.index_relations(&query.prefix);
     let mut found = match (columns.is_count(), &paging.after) {
         (true, Some(_)) => return Err(FindError::Combination("a count has only one page: leave out `after`")),
         (true, None) => {

@@ -79,6 +79,8 @@ async fn scans_lookups_and_sieves_find_exactly_the_matching_documents() {
     let filters = [
         ("host == 'h7' && on", 60),
         ("host in ['h1', 'h2'] || host == 'h3'", 180),
+        ("host == 'h70' || size >= 990", 120),
+        ("on && (host == 'h7' || size == 14 || host == 'h8')", 126),
         ("size == null && id < '1000'", 120),
         ("size >= 990", 60),
         ("size > 100 && size % 40 == 2", 5_400),

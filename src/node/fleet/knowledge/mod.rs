@@ -23,7 +23,7 @@ mod statement;
 mod upkeep;
 mod vectors;
 
-pub use folkmoot_fleet::knowledge::statement::{COLLECTION, ENTITIES, OBSERVATIONS};
+pub use folkmoot_fleet::knowledge::statement::{COLLECTION, ENTITIES, OBSERVATIONS, RELATIONS};
 pub use handle::{Added, Knowledge, KnowledgeError, with_findings};
 pub use statement::MEMORY_DEFAULT;
 pub(crate) use upkeep::{replacement_writes, run_upkeep};

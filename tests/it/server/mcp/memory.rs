@@ -161,3 +161,26 @@ async fn a_deletion_hides_concurrent_relations_and_two_types_are_a_conflict() {
     call(west, "resolve_conflict", json!({ "id": conflict["id"], "value": "cat" })).await;
     assert_eq!(call(west, "open_nodes", json!({ "names": ["rex"] })).await["entities"][0]["entityType"], "cat");
 }
+
+#[tokio::test]
+async fn a_deletion_finds_its_relations_without_reading_the_others() {
+    const RING: usize = 500;
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let name = |n: usize| format!("e{}", n % RING);
+    let ring = (0..RING).map(|n| relation(&name(n), "knows", &name(n + 1)));
+    call(http, "create_relations", json!({ "relations": ring.collect::<Vec<_>>() })).await;
+    call(http, "delete_entities", json!({ "entityNames": ["e1"] })).await;
+
+    // A search without the prefix of the relations builds no index, so it can only use those of the tool's search.
+    let filter = "from+in+%5B'e7'%5D+%7C%7C+to+in+%5B'e7'%5D";
+    http.shows(&format!("/v1/docs/memory?explain=true&where={filter}"), |page| page["explain"]["examined"] == 2).await;
+
+    let late = [relation("e7", "likes", "e7"), relation("e9", "likes", "e7"), relation("e9", "likes", "e3")];
+    call(http, "create_relations", json!({ "relations": late })).await;
+    call(http, "delete_entities", json!({ "entityNames": ["e7"] })).await;
+    let left = http.list("memory").await;
+    let is_of_deleted = |it: &Value| ["e1", "e7"].iter().any(|name| it["from"] == *name || it["to"] == *name);
+    assert!(!left.iter().any(|(_, fields)| is_of_deleted(fields)));
+    assert_eq!(left.len(), RING - 4 + 1);
+}
