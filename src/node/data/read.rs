@@ -11,7 +11,7 @@ use folkmoot_core::conflict::knowledge;
 use folkmoot_core::document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::cold::{is_cold, warm_cache};
-use folkmoot_core::document::{Address, Document, DocumentView, Schema, path};
+use folkmoot_core::document::{Address, Document, DocumentView, NamedParts, Schema, path};
 use folkmoot_core::engine::schemas::Schemas;
 use folkmoot_core::engine::session::token_of_document;
 use folkmoot_core::engine::{Now, Replica};
@@ -227,6 +227,35 @@ pub(crate) fn resolve_copy_for_json(
     }
     let copied = DetachedDocument::under(&node.inner.replica.read(), Some(rules), name, document);
     node.resolve_for_json(&copied, node.now(), verbatim)
+}
+
+/// Like [`resolve_copy_under`], but may leave out all except `parts`. `None` if the caller must read the whole document,
+/// because a resolver has a say in it. A resolver may look at any field, and its choice is part of the etag.
+pub(crate) fn resolve_parts_of_copy(
+    node: &DataNode,
+    rules: &Arc<Schemas>,
+    (name, document): &DocumentCopy,
+    parts: &NamedParts,
+) -> Option<ResolvedDocument> {
+    if knowledge::is_knowledge_conflict(name) {
+        return None;
+    }
+    let DetachedDocument { schema, schema_hash, replica_table, .. } =
+        DetachedDocument::under(&node.inner.replica.read(), Some(rules), name, document);
+    let trees = &node.inner.memory.trees;
+    let entries = document.memoized(schema_hash, || {
+        let contestable = document::contestable_part(document, &schema);
+        let _share = trees.reserve_for(&contestable, 1);
+        let view = DocumentView::of(&contestable, &schema, &replica_table)?;
+        view.siblings.is_empty().then(|| document::etag(document, &replica_table))
+    })?;
+    let excerpt = parts.excerpt(document, &schema);
+    let _share = trees.reserve_for(&excerpt, 1);
+    let merged = parts.view(&excerpt, &schema, &replica_table)?;
+    let held = entries.wrapping_add(schema_hash);
+    let now = node.now();
+    let resolved = resolve_merged(&node.inner.replica.read(), rules, name, document, merged, held, now);
+    Some(node.requester.redact(name, resolved))
 }
 
 /// The name and the JSON of each copy, in the form that `shape` gives it. Only a few documents are decoded at a time,

@@ -4,7 +4,8 @@
 //! index if there is one. `search` makes a page from them, and `sorted` makes a page in the order of field values.
 //! `cursors` keeps that order between pages. `groups` counts and adds up. `validation` detects typos and wrong types.
 //! `scheduler` shares the threads. `builtin_indexes` has the indexes that no schema declares.
-//! `defaults` supplies the values that a task does not store, and `unstored` refuses those of a worker.
+//! `projection` reads the selected values. `defaults` supplies the values that a task does not store, and `unstored`
+//! refuses those of a worker.
 //!
 //! `nearest` finds documents by their embeddings. `matrix` keeps a compressed copy of them.
 //!
@@ -19,6 +20,7 @@ pub(crate) mod embedder;
 mod groups;
 mod matrix;
 mod nearest;
+mod projection;
 mod request;
 mod scan;
 mod scheduler;

@@ -21,7 +21,6 @@ use super::embedder::{EmbedError, Embedder};
 use super::matrix::{EmbeddingMatrix, RankedCandidates};
 use super::scan::{CandidateDocument, SearchScan};
 use super::scheduler::run_on_search_thread;
-use super::search::select;
 use super::{FindError, Query};
 #[cfg(doc)]
 use crate::Node;
@@ -128,6 +127,7 @@ fn search(
     if items.is_empty() {
         walk.check_types()?;
     }
+    walk.warn_of_unseen_paths();
     Ok(Nearest { items, warning: walk.warning.take().or(warning) })
 }
 
@@ -217,13 +217,12 @@ fn show(
     let mut bytes = 0;
     for (score, copy) in best {
         walk.permit.yield_point()?;
-        let Some((id, mut resolved)) = walk.resolve(&copy) else { continue };
+        let resolved = if columns.is_empty() { walk.resolve(&copy) } else { walk.resolve_selected(&copy, columns) };
+        let Some((id, mut resolved)) = resolved else { continue };
         if columns.is_empty() {
             resolved.view.fields.retain(|name, _| name != field && name != EMBEDDING_FIELDS[2]);
             resolved.view.siblings.retain(|name, _| path::field(name) != field);
             resolved.view.inferred.retain(|name| name != field);
-        } else {
-            select(walk, &id, &mut resolved, columns);
         }
         bytes += serde_json::to_vec(&resolved.view).map_or(0, |json| json.len());
         if bytes > RESULT_BYTES_MAX {

@@ -66,6 +66,8 @@ pub(super) struct SearchScan<'a> {
     pub permit: &'a SearchPermit,
     pub explanation: RefCell<Explanation>,
     pub warning: RefCell<Option<String>>,
+    /// The nested paths of the query at which no document has had a value so far.
+    pub unseen_paths: RefCell<Vec<FieldPath>>,
     /// True if the walk wanted an index while none was ready.
     pub missed_indexes: Cell<bool>,
     /// The walk leaves out the names that start with this text.
@@ -92,6 +94,7 @@ impl<'a> SearchScan<'a> {
             permit,
             explanation: RefCell::default(),
             warning: RefCell::default(),
+            unseen_paths: RefCell::default(),
             missed_indexes: false.into(),
             skipped_folder: RefCell::default(),
         }
@@ -406,6 +409,7 @@ impl<'a> SearchScan<'a> {
 
     fn matches(&self, copy: &CandidateDocument, reader: &FieldReader<'_>) -> bool {
         self.explanation.borrow_mut().examined += 1;
+        self.note_seen_paths(copy, reader);
         match self.filter.as_ref().map_or(Ok(true), |filter| filter.test(&self.queried(copy, reader))) {
             Ok(matches) => matches,
             Err(UndecidedReason::Null) => false,

@@ -4,14 +4,12 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use folkmoot_core::conflict::detector::id_of;
-use folkmoot_core::document::path;
 use folkmoot_core::query::Column;
 
-use super::defaults::{Queried, WithFormerNames, expired_of};
 use super::scan::{CandidateDocument, SearchScan};
 use super::scheduler::SearchPermit;
+use super::validation::QueryColumns;
 use super::{FindError, Found, Paging, Query};
-use crate::ResolvedDocument;
 use crate::data::DataNode;
 use crate::data::past::StateAtMoment;
 use crate::data::read::resolve_copy_for_json;
@@ -26,6 +24,8 @@ const PAGE_LEN_MAX: usize = 1_000;
 pub(super) struct SearchPageBuilder {
     /// Each copy comes with the value of `after` that continues after it.
     copies: Vec<(CandidateDocument, String)>,
+    /// If this is not empty, only these values count towards the size.
+    select: Vec<Column>,
     pub limit: usize,
     bytes_left: usize,
     pub has_more: bool,
@@ -33,12 +33,18 @@ pub(super) struct SearchPageBuilder {
 
 impl SearchPageBuilder {
     /// Adds a document. Breaks if the page was already full.
-    pub fn try_push(&mut self, copy: &CandidateDocument, after: impl FnOnce() -> String) -> ControlFlow<()> {
+    pub fn try_push(
+        &mut self,
+        walk: &SearchScan<'_>,
+        copy: &CandidateDocument,
+        after: impl FnOnce() -> String,
+    ) -> ControlFlow<()> {
         if self.copies.len() == self.limit || self.bytes_left == 0 {
             self.has_more = true;
             return ControlFlow::Break(());
         }
-        self.bytes_left = self.bytes_left.saturating_sub(tree_bytes_of_document(&copy.1));
+        let selected = walk.selected_cells(&copy.1, &self.select);
+        self.bytes_left = self.bytes_left.saturating_sub(tree_bytes_of_document(selected.as_ref().unwrap_or(&copy.1)));
         self.copies.push((copy.clone(), after()));
         ControlFlow::Continue(())
     }
@@ -70,14 +76,12 @@ pub(super) fn search(
             let [by, summed] = [&columns.count_by, &columns.sum].map(|list| list.first().map(|column| &column.path));
             Found { groups: Some(walk.groups(by, summed, query.limit)?), ..Found::default() }
         }
-        (false, _) => walk.page(query, &columns.sort, paging)?,
+        (false, _) => walk.page(query, &columns, paging)?,
     };
     if paging.after.is_none() && found.items.is_empty() && found.groups.iter().flatten().all(|it| it.count == 0) {
         walk.check_types()?;
     }
-    if !columns.select.is_empty() {
-        found.items.iter_mut().for_each(|(id, resolved)| select(&walk, id, resolved, &columns.select));
-    }
+    walk.warn_of_unseen_paths();
     found.explanation = walk.explanation.take();
     found.explanation.reason = found.explanation.indexes.is_empty().then(|| walk.why_no_index());
     found.explanation.took_us = start.elapsed().as_micros() as u64;
@@ -85,10 +89,16 @@ pub(super) fn search(
 }
 
 impl SearchScan<'_> {
-    fn page(&self, query: &Query, sort: &[Column], paging: &Paging) -> Result<Found, FindError> {
+    fn page(&self, query: &Query, columns: &QueryColumns, paging: &Paging) -> Result<Found, FindError> {
+        let QueryColumns { sort, select, .. } = columns;
         let limit = query.limit.unwrap_or(PAGE_LEN_MAX).clamp(1, PAGE_LEN_MAX);
-        let mut page =
-            SearchPageBuilder { copies: Vec::new(), limit, bytes_left: paging.bytes_max.max(1), has_more: false };
+        let mut page = SearchPageBuilder {
+            copies: Vec::new(),
+            select: select.clone(),
+            limit,
+            bytes_left: paging.bytes_max.max(1),
+            has_more: false,
+        };
         if sort.is_empty() {
             let after = paging.after.as_ref().map(|after| format!("{}/{after}", self.collection));
             if let Some(after) = &after {
@@ -96,15 +106,18 @@ impl SearchScan<'_> {
             }
             self.for_each_match(after.as_deref(), None, &mut |copy, _| {
                 self.skip_folder_of(&copy.0, &paging.delimiters);
-                Ok(page.try_push(copy, || id_of(&copy.0).to_owned()))
+                Ok(page.try_push(self, copy, || id_of(&copy.0).to_owned()))
             })?;
         } else {
             self.fill_sorted(&mut page, query, sort, paging.after.as_deref())?;
         }
         let next = page.copies.last().filter(|_| page.has_more).map(|(_, after)| after.clone());
         let mut verbatim = Verbatim::default();
-        let is_only_serialized = paging.is_for_json && query.select.is_none() && self.past.is_none();
+        let is_only_serialized = paging.is_for_json && self.past.is_none();
         let mut resolve = |copy: &CandidateDocument| {
+            if !select.is_empty() {
+                return self.resolve_selected(copy, select);
+            }
             if !is_only_serialized {
                 return self.resolve(copy);
             }
@@ -123,32 +136,5 @@ impl SearchScan<'_> {
             _ if self.missed_indexes.get() => "the indexes are still being built".to_owned(),
             names => format!("no index fits this query; the indexes are on {}", names.join(", ")),
         }
-    }
-}
-
-/// Keeps only the selected values of a document. Also drops what is noted about the other fields, such as their
-/// siblings and whether they have expired.
-pub(super) fn select(walk: &SearchScan<'_>, id: &str, resolved: &mut ResolvedDocument, columns: &[Column]) {
-    let collection = walk.collection;
-    let schema = walk.rules().of(collection).0.clone();
-    let of_expiry = expired_of(resolved, &schema);
-    let ResolvedDocument { view, expired, stale, .. } = resolved;
-    let fields = (collection, id, &view.fields);
-    let document = WithFormerNames(&fields, &schema);
-    let document = Queried { document: &document, expired: || of_expiry.clone() };
-    let value = |column: &Column| (column.name.clone(), column.path.read(&document).into_owned());
-    view.fields = columns.iter().map(value).collect();
-    let is_selected = |name: &str| {
-        columns
-            .iter()
-            .flat_map(|column| [column.path.field(), column.path.shorthand_field(collection)])
-            .flatten()
-            .map(|field| schema.current_name(field))
-            .any(|field| field == name)
-    };
-    view.siblings.retain(|name, _| is_selected(&path::field(name)));
-    view.ttl_ms.retain(|name, _| is_selected(name));
-    for names in [&mut view.inferred, &mut view.defaulted, &mut view.decided, expired, stale] {
-        names.retain(|name| is_selected(name));
     }
 }

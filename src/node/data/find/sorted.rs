@@ -44,7 +44,7 @@ impl SearchScan<'_> {
             let _ = first
                 .iter()
                 .zip(1..)
-                .try_for_each(|(copy, at)| page.try_push(copy, || PageToken { id, at }.to_string()));
+                .try_for_each(|(copy, at)| page.try_push(self, copy, || PageToken { id, at }.to_string()));
             return Ok(());
         };
         let PageToken { id, at } = PageToken::parse(after).ok_or(FindError::CursorExpired)?;
@@ -55,7 +55,7 @@ impl SearchScan<'_> {
         let at = Cell::new(at);
         let copies = order.names.iter().skip(at.get()).inspect(|_| at.set(at.get() + 1)).map(|name| self.copy(name));
         self.visit_matching(Box::new(copies), &mut |copy, _| {
-            Ok(page.try_push(copy, || PageToken { id, at: at.get() }.to_string()))
+            Ok(page.try_push(self, copy, || PageToken { id, at: at.get() }.to_string()))
         })
     }
 

@@ -342,6 +342,51 @@ async fn a_value_cannot_be_selected_twice() {
     }
 }
 
+#[tokio::test]
+async fn the_check_of_a_nested_path_scans_no_further_than_the_search() {
+    let node = node_with(700).await;
+    write(&node, vec![put("c/last", json!({"host": "h-last", "labels": {"rare": 1}}))]).await;
+    declare(&node, json!({"index": ["host"], "fields": {"labels": {"type": "map"}}})).await;
+    let select_rare = Query { select: Some("labels.rare".to_owned()), ..Query::default() };
+    // A scan would have found the last document, and would not warn.
+    for query in [Query::filter("host == 'h7' && labels.rare == null"), select_rare.limit(5)] {
+        let Found { warning, explanation, .. } = first_page(&node, &query).await;
+        assert!(warning.unwrap().contains("this search has read has a value at `labels.rare`"));
+        assert!(explanation.examined <= 7, "{explanation:?}");
+    }
+    for filter in ["labels.rare == 1", "host == 'h-last' && labels.rare == 1"] {
+        let Found { items, warning, .. } = first_page(&node, &filter.into()).await;
+        assert_eq!((items.len(), warning), (1, None), "{filter}");
+    }
+    assert!(first_page(&node, &"labels.rear == 1".into()).await.warning.unwrap().contains("`labels.rear`"));
+    let of_prefix = Query { prefix: "la".to_owned(), ..Query::filter("labels.rear == 1") };
+    assert!(first_page(&node, &of_prefix).await.warning.unwrap().starts_with("no document with this prefix has"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn selecting_a_small_field_decodes_nothing_else_and_gives_the_etag_of_the_document() {
+    let node = node_with(0).await;
+    let edit = |name: &str, edits| DocumentWrite::new(name.parse().unwrap(), WriteBody::Edits(edits));
+    for name in ["c/a", "c/b"] {
+        write(&node, vec![put(name, json!({"small": 0, "labels": {"env": "test", "team": "blue"}}))]).await;
+        // Each write is too small to count as a large tree.
+        for n in 0..8 {
+            write(&node, vec![edit(name, vec![Edit::set(format!("large-{n}"), "x".repeat(50_000))])]).await;
+        }
+    }
+    let query = Query { select: Some("small,labels.env".to_owned()), ..Query::default() };
+    let page = async || node.find("c", &query, Paging { bytes_max: 10_000, ..Paging::default() }).await.unwrap();
+    let large_trees = || node.data().inner.memory.trees.recent_bytes();
+    assert_eq!((page().await.items.len(), large_trees()), (2, 0));
+    for small in [1, 2] {
+        write(&node, vec![edit("c/a", vec![Edit::set("small", small)])]).await;
+        let (_, selected) = page().await.items.remove(0);
+        assert_eq!(Json::from(selected.view.fields), json!({"small": small, "labels.env": "test"}));
+        assert_eq!(selected.etag, node.read(&"c/a".parse().unwrap()).unwrap().document.unwrap().etag);
+    }
+    assert!(large_trees() > 0, "a read of the whole document counts");
+}
+
 fn has_indexes(replica: &folkmoot_core::engine::Replica) -> bool {
     !replica.indexes().of("c", replica.documents()).is_empty()
 }

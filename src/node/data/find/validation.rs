@@ -5,18 +5,20 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use folkmoot_core::document::view::field_names;
-use folkmoot_core::query::{Column, FieldMention, FieldPath, Filter, QueryError, shorthands};
+use folkmoot_core::query::{Column, FieldMention, FieldPath, FieldReader, Filter, QueryError, shorthands};
 
 use super::defaults::{OF_EXPIRY, is_about_expiry};
-use super::scan::SearchScan;
+use super::scan::{CandidateDocument, SearchScan};
 use super::{FindError, Query, unstored};
 
-/// An error lists the fields of this many documents.
+/// An error lists the fields of this many documents, and a check of nested paths reads as many.
 const SAMPLE_DOCUMENTS: usize = 256;
 /// An error has at most this many fields from documents.
 const SAMPLE_FIELDS_MAX: usize = 200;
 /// A check of types reads at most this many documents. It usually ends at the first one.
 const TYPED_DOCUMENTS_MAX: usize = 64;
+
+const DOTS_ADVICE: &str = "Write a key with dots like labels[\"example.org/team\"]";
 
 /// The parsed field lists of a query: the fields to sort by, to return, to count by, and to add up.
 #[derive(Default)]
@@ -121,29 +123,43 @@ impl SearchScan<'_> {
     }
 
     /// Warns of a path into a field at which no document has a value. It is no error, because the keys of a map come
-    /// and go.
+    /// and go. A warning is not worth a scan, so this reads only the first documents. In a larger collection, the search
+    /// itself goes on looking, and [`SearchScan::warn_of_unseen_paths`] reports what it has not found.
     fn check_members(&self, query: &Query, columns: &QueryColumns) -> Result<(), FindError> {
         let schema = self.node.schema_of(self.collection);
         let indexed = Vec::from_iter(schema.index.iter().map(|name| FieldPath::of_schema(name)));
         let paths = self.mentions(query, columns).into_iter().map(|(_, _, mention)| &mention.path);
-        let mut unknown = Vec::from_iter(paths.filter(|path| !path.steps().is_empty() && !indexed.contains(path)));
-        // The search for a few listed ids must not read the whole collection.
-        if unknown.is_empty() || self.filter.as_ref().is_some_and(|filter| filter.ids().is_some()) {
+        let nested = Vec::from_iter(paths.filter(|path| !path.steps().is_empty() && !indexed.contains(path)).cloned());
+        // The search for a few listed ids must not read other documents.
+        if nested.is_empty() || self.filter.as_ref().is_some_and(|filter| filter.ids().is_some()) {
             return Ok(());
         }
+        self.unseen_paths.replace(nested);
         let selection = self.selection(None);
         let mut count = 0;
         self.visit_all(self.slices(&selection, &[]), &mut |copy, reader| {
             count += 1;
-            unknown.retain(|path| path.read(&self.queried(copy, reader)).is_null());
-            Ok(if unknown.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            self.note_seen_paths(copy, reader);
+            let is_done = self.unseen_paths.borrow().is_empty() || count == SAMPLE_DOCUMENTS;
+            Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
-        if let Some(path) = unknown.first().filter(|_| count > 0) {
-            self.warn(|| {
-                format!("no document has a value at `{path}`. Write a key with dots like labels[\"example.org/team\"]")
-            });
+        let has_read_all = count < SAMPLE_DOCUMENTS;
+        if has_read_all && let Some(path) = self.unseen_paths.take().first().filter(|_| count > 0) {
+            let scope = if self.has_prefix() { " with this prefix" } else { "" };
+            self.warn(|| format!("no document{scope} has a value at `{path}`. {DOTS_ADVICE}"));
         }
         Ok(())
+    }
+
+    pub fn note_seen_paths(&self, copy: &CandidateDocument, reader: &FieldReader<'_>) {
+        self.unseen_paths.borrow_mut().retain(|path| path.read(&self.queried(copy, reader)).is_null());
+    }
+
+    /// Call this at the end of a search.
+    pub fn warn_of_unseen_paths(&self) {
+        if let Some(path) = self.unseen_paths.take().first() {
+            self.warn(|| format!("no document that this search has read has a value at `{path}`. {DOTS_ADVICE}"));
+        }
     }
 
     /// Explains an empty result, if the filter compares a field with a value of another type.
