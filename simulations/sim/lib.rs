@@ -160,6 +160,8 @@ mod preset_members;
 pub mod probe;
 mod processes;
 mod programs;
+#[cfg(test)]
+mod queue_speed_tests;
 mod queues;
 mod quorum_requests;
 mod repeats;

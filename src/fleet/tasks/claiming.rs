@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_core::engine::paxos::decision::check_lease;
-use folkmoot_core::engine::paxos::{Handover, Lock, QuorumError, Take};
+use folkmoot_core::engine::paxos::{Decision, Handover, Lock, QuorumError, Take};
 use serde_json::Value as Json;
 
 use super::attempts::ClaimKey;
@@ -54,7 +54,7 @@ impl<H: Host> Tasks<H> {
         let picked = (!task.requires.is_empty()).then(|| PickedTask::of_task(&self.host, &task, worker)).transpose();
         // If the task has a worker or has ended, that is the better reason to give.
         let picked = picked.map_err(|unfit| task::check_claim(&task, worker, u64::MAX).err().unwrap_or(unfit))?;
-        let unpicked = Pick { id: id.to_owned(), pool: None, is_own_turn: false };
+        let unpicked = Pick::named(id.to_owned());
         let pick = picked.as_ref().map_or(&unpicked, |picked| &picked.pick);
         if self.allows_provisional && self.works_offline() && task.offline {
             check_lease(lease).map_err(LockError::from)?;
@@ -74,7 +74,7 @@ impl<H: Host> Tasks<H> {
     /// Claims a task for a worker that was admitted. If the task is already claimed, this does not look up its holder.
     pub(super) async fn claim_admitted(
         &self,
-        Pick { id, pool, .. }: &Pick,
+        Pick { id, pool, yields, .. }: &Pick,
         worker: &str,
         lease: Duration,
         key: Option<&ClaimKey>,
@@ -91,7 +91,10 @@ impl<H: Host> Tasks<H> {
                 key.write_into(attempt_id);
             }
         }
-        let plan = |task: &Task| task::claim(task, take.clone(), attempt_id.as_deref(), self.host.now().wall_ms);
+        let plan = |task: &Task| {
+            let decision = task::claim(task, take.clone(), attempt_id.as_deref(), self.host.now().wall_ms)?;
+            Ok(Decision { yields: *yields, ..decision })
+        };
         let (mut task, decided) = self.decide_before_entry(id, plan).await?;
         let grant = decided.grant.ok_or(TaskError::Decide(QuorumError::Unknown.into()))?;
         let token = grant.token;

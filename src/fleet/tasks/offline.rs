@@ -15,7 +15,7 @@ use folkmoot_core::engine::session::Dropped;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::attempts::own_name;
-use super::queue_index::Pick;
+use super::queue_index::{Pick, Turn};
 use super::workflow::address;
 use super::{Attempt, Claim, OFFLINE, Outcome, Task, TaskError, Tasks, retention, task};
 use crate::host::{Host, locked};
@@ -77,7 +77,7 @@ impl<H: Host> Tasks<H> {
     /// Gives an offline task to a worker without asking the voters. The claim has the token 0.
     pub(super) async fn claim_offline(
         &self,
-        Pick { id, pool, is_own_turn }: &Pick,
+        Pick { id, pool, turn, .. }: &Pick,
         worker: &str,
         lease: Duration,
     ) -> Result<Claim<H::Time>, TaskError> {
@@ -100,7 +100,7 @@ impl<H: Host> Tasks<H> {
         attempt.details.pool.clone_from(pool);
         self.record_provisional(id, attempt.clone())?;
         self.host.wait_durable().await?;
-        if !is_own_turn {
+        if *turn != Turn::Own {
             self.host.sleep(LISTEN).await;
         }
         let task = self.get(id)?;

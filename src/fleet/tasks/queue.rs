@@ -14,11 +14,12 @@ use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
+use folkmoot_core::engine::paxos::QuorumError;
 use folkmoot_core::engine::paxos::decision::check_lease;
 
 use super::attempts::ClaimKey;
 use super::offline::{self, TURN};
-use super::queue_index::{Pick, Wish};
+use super::queue_index::{Pick, Turn, Wish};
 use super::{Claim, PAUSED, Task, TaskError, Tasks, check_queue, check_worker, retention};
 use crate::deciding::DecideError;
 use crate::host::{Host, either, locked, timeout_at};
@@ -197,11 +198,12 @@ impl<H: Host> Queue<H> {
             return Ok(Found::Nothing);
         }
         let mut lost = BTreeSet::new();
+        let mut has_yielded = false;
         while lost.len() < lost_max {
             let wish = Wish { queues: &self.with_ready_tasks(), worker, is_offline, shunned: &lost, finished };
             let Some(pick) = tasks.with_index(|index| index.pick(&self.host, &wish)) else { break };
-            let picked = PickedTask { host: &self.host, pick };
-            if can_wait && !is_offline && !picked.pick.is_own_turn {
+            let picked = PickedTask { host: &self.host, pick: Pick { yields: pick.yields && can_wait, ..pick } };
+            if can_wait && !is_offline && picked.pick.turn == Turn::Others {
                 return Ok(Found::OthersTurn);
             }
             let asked_ms = self.host.now().mono_ms();
@@ -216,8 +218,12 @@ impl<H: Host> Queue<H> {
                     return Ok(Found::Claim(Box::new(claim)));
                 }
                 Err(TaskError::Withheld(_)) => break,
-                Err(TaskError::Claimed { .. } | TaskError::Contended(_)) => self.mark_contended(),
-                Err(TaskError::State { state, .. }) if state.is_held() => self.mark_contended(),
+                Err(TaskError::Decide(DecideError::Quorum(QuorumError::Busy))) if picked.pick.yields => {
+                    has_yielded = true;
+                    self.note_lost(&picked.pick);
+                }
+                Err(TaskError::Claimed { .. } | TaskError::Contended(_)) => self.note_lost(&picked.pick),
+                Err(TaskError::State { state, .. }) if state.is_held() => self.note_lost(&picked.pick),
                 // The task was deleted or has ended.
                 Err(TaskError::NotFound(_) | TaskError::Write(WriteError::NotFound { .. })) => {}
                 Err(
@@ -231,7 +237,8 @@ impl<H: Host> Queue<H> {
             }
             lost.insert(picked.pick.id.clone());
         }
-        Ok(Found::Nothing)
+        // The other node may only have prepared the task.
+        Ok(if has_yielded { Found::OthersTurn } else { Found::Nothing })
     }
 
     /// The queues that have a task that is due, and that are not paused.
@@ -243,9 +250,8 @@ impl<H: Host> Queue<H> {
         names
     }
 
-    fn mark_contended(&self) {
-        let mut index = locked(self.host.queue_index());
-        self.names.iter().for_each(|name| index.mark_contended(name, self.host.now().mono_ms()));
+    fn note_lost(&self, pick: &Pick) {
+        locked(self.host.queue_index()).note_lost(&self.host, &self.names, &pick.id);
     }
 
     /// The time until the next task is due.

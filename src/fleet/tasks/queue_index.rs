@@ -18,8 +18,9 @@ use folkmoot_core::engine::hooks::Mutant;
 use self::contention::Contention;
 pub use self::picking::PATIENCE_MS;
 use self::picking::{Lookahead, PassedOver, ReadyTasks, Shape};
-pub(super) use self::picking::{Pick, Wish};
+pub(super) use self::picking::{Pick, Turn, Wish};
 use super::admissions::Admissions;
+use super::attempts::own_name;
 use super::metrics::QueueMetrics;
 use super::offline::runs_offline;
 use super::prerequisites::{DependencyGraph, Edges, PrerequisiteCounts, PrerequisiteState};
@@ -348,6 +349,10 @@ impl QueueIndex {
             pending.move_due(now.mono_ms(), &self.tasks);
             if let Some(name) = task.latest_attempt().filter(|_| is_new_claim).and_then(|it| it.host.as_deref()) {
                 pending.contention.note_claim(name, now.mono_ms().saturating_sub(attempts_age_ms.unwrap_or_default()));
+                let is_of_queue = |id: &String| self.tasks.get(id.as_str()).is_some_and(|it| it.queue == task.queue);
+                if self.busy.iter().any(is_of_queue) && host.read_replica(own_name).is_some_and(|own| own != name) {
+                    pending.contention.note_overlap(now.mono_ms());
+                }
             }
             if let Some(name) = task.attempts.last().filter(|_| task.offline).and_then(|last| last.host.clone()) {
                 pending.note_serving_host(name, now.mono_ms() as i64 - attempts_age_ms.unwrap_or_default() as i64);

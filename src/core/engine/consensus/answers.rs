@@ -80,6 +80,8 @@ impl Consensus {
                 self.track_accepted(&register, value, cx.now);
             }
         }
+        let overtaken = self.running.get_key_value(register.as_str()).filter(|_| peer != self.id.node);
+        let overtaken = overtaken.map(|(register, _)| register.clone());
         let message = ConsensusMessage::Answer { register, ballot: question.ballot(), store: self.store(), answer };
         if !is_kept {
             return self.send(peer, message, cx);
@@ -90,6 +92,9 @@ impl Consensus {
         }
         // The proposer relies on a promise or a vote, so a crash must not make this voter forget it.
         self.answer_when_durable(peer, message);
+        if let Some(register) = overtaken {
+            self.yield_to_rival(&register, cx);
+        }
     }
 
     /// Sends the answers whose rows are on the disk now.

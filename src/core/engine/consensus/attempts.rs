@@ -291,12 +291,12 @@ impl Consensus {
 
     /// Ends an attempt that the voters have refused. A backoff helps only against a proposer that is still at work.
     fn on_overtaken(&mut self, register: &Arc<str>, cx: &ConsensusContext<'_>) {
+        if self.yield_to_rival(register, cx) {
+            return;
+        }
         // The questions of a proposer that is at work have reached this voter too.
         let was_unseen = self.acceptor.get(register).map(|record| record.promised) < self.latest_ballot(register);
         let Some(running) = self.running.get_mut(register) else { return };
-        if running.current.origin == Origin::Ahead {
-            return self.try_later(register, cx);
-        }
         let was_only_outdated = was_unseen && running.attempts == 1 && !running.has_prepared;
         running.current.forwards.has_competitor |= !was_only_outdated;
         self.try_later(register, cx);

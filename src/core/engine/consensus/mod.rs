@@ -6,6 +6,7 @@
 //! | `state` | [`Consensus`], the state at one node, and its interface to the replica |
 //! | `requests`, `attempts` | the queue of each register; how this node asks the voters, and retries |
 //! | `promises`, `forwarding` | saves the first round trip; lets one voter propose all changes of a contended lock |
+//! | `rivals` | tells which registers other nodes are at work on; lets a request yield to them |
 //! | `answers` | how this node answers as a voter |
 //! | `confirming` | lets votes wait for the writes under a lock; lets these writes share a decision |
 //! | `selection`, `transfer` | which members should vote; the change from one set of voters to another |
@@ -27,6 +28,7 @@ pub mod owners;
 mod promises;
 pub(in crate::engine) mod publish;
 mod requests;
+mod rivals;
 mod selection;
 mod state;
 pub(in crate::engine) mod stop;
@@ -40,5 +42,6 @@ mod warnings;
 #[cfg(test)]
 mod tests;
 
+pub use rivals::Rival;
 pub(in crate::engine) use state::{Action, ConsensusContext};
 pub use state::{Consensus, ConsensusStatistics};

@@ -305,7 +305,13 @@ impl Consensus {
     }
 
     /// Ends a request that got no decision. If voters were asked to accept a value, that value may still be decided.
-    fn fail(&mut self, register: &Arc<str>, queued: QueuedRequest, error: QuorumError, cx: &ConsensusContext<'_>) {
+    pub(super) fn fail(
+        &mut self,
+        register: &Arc<str>,
+        queued: QueuedRequest,
+        error: QuorumError,
+        cx: &ConsensusContext<'_>,
+    ) {
         let error = if queued.accepting { QuorumError::Unknown } else { error };
         match queued.origin {
             Origin::Local => self.answer_caller(register, queued, Err(error), cx),

@@ -29,6 +29,9 @@ pub struct Decision {
     pub take: Option<Take>,
     /// Releases the document's lock together with the write.
     pub release: bool,
+    /// See [`FieldsChange::yields`].
+    #[doc(hidden)]
+    pub yields: bool,
 }
 
 /// The part of a [`Decision`] that acquires the document's lock, in the same atomic step as the write.
@@ -78,6 +81,7 @@ impl Decision {
             tests: values(&self.tests)?,
             set: values(&self.set)?,
             release: self.release,
+            yields: self.yields,
             ..FieldsChange::read(request)
         })
     }

@@ -60,6 +60,9 @@ pub struct FieldsChange {
     pub fenced: bool,
     /// The lowest version that an earlier attempt of this request may have created, if any.
     pub proposed: Option<u64>,
+    /// True if the caller has other things to do, so that the request need not compete. If another proposer overtakes
+    /// it before any voter was asked to accept it, it ends with [`Busy`](super::QuorumError::Busy).
+    pub yields: bool,
 }
 
 /// Whether a conditional write to fields that change only by consensus was applied, and if not, why.
@@ -140,6 +143,7 @@ impl FieldsChange {
             release: false,
             handover: None,
             fenced: true,
+            yields: false,
             proposed: None,
         }
     }

@@ -7,7 +7,7 @@ use crate::document::Address;
 use crate::engine::conflicts::escalation;
 use crate::engine::conflicts::vote::nominee;
 use crate::engine::consensus::publish::plan_unpublished;
-use crate::engine::consensus::{self, Action, Consensus};
+use crate::engine::consensus::{self, Action, Consensus, Rival};
 use crate::engine::members::fence;
 use crate::engine::message::{HeartbeatKind, Message};
 use crate::engine::paxos::lock::LockChange;
@@ -43,6 +43,13 @@ impl Replica {
     pub fn prepare_ahead(&mut self, names: &[String], now: Now) {
         self.with_consensus(now, |consensus, cx| consensus.prepare_ahead(names, cx));
         self.finish_step(now);
+    }
+
+    /// The other node that has proposed last for this document, if this node knows of one.
+    pub fn rival_for(&self, name: &str) -> Option<Rival> {
+        let node = self.consensus.last_proposer(name).filter(|node| *node != self.id().node)?;
+        let round_trip_ms = self.peers.established(&node).map_or(0, |link| link.probing.expected_round_trip_ms());
+        Some(Rival { node, round_trip_ms, has_won: self.consensus.has_unpublished_grant(name, &self.state) })
     }
 
     /// The keys of the replicas whose confirmed writes `clock` does not cover.

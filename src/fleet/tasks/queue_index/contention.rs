@@ -2,8 +2,9 @@
 //! voters for the same task.
 //!
 //! A hash gives each task a point on a circle, and each node an arc of it, its *share*. The arcs are as long as the
-//! nodes are fast. All nodes see the same claims, so they arrive at nearly the same arcs without talking about them. If
-//! they differ, a claim may be lost, which costs only time.
+//! nodes are fast. All nodes see the same claims, so they arrive at nearly the same arcs without talking about them.
+//! Where they differ, the ballots decide: a task belongs to the node that has asked the voters about it last. A node
+//! that does not see that ballot may lose a claim, which costs only time.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +18,25 @@ pub(super) const RIVAL_MS: u64 = 1_000;
 pub(super) const PASSED_MS: u64 = 500;
 /// The slowest node gets at least this part of an equal share, so that it can speed up.
 const SHARE_MIN: f64 = 1.0 / 8.0;
+/// Each node counts as if it had made so many further claims. The nodes learn of a claim at different times, so with
+/// only a few claims their arcs would differ too much.
+const CLAIMS_ASSUMED: f64 = 32.0;
 /// A node has this long to take a new task of its share, plus the time of three claims.
 const TURN_MS_MIN: u64 = 20;
 const TURN_MS_MAX: u64 = 250;
+
+/// Says which node has asked the voters about a task last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Proposer {
+    Nobody,
+    ThisNode,
+    OtherNode,
+}
+
+/// How long a node leaves a new task to a rival that has asked for it, and is this far away.
+pub(super) fn head_start_ms(round_trip_ms: u64) -> u64 {
+    (TURN_MS_MIN + 2 * round_trip_ms).min(TURN_MS_MAX)
+}
 
 /// What this node knows about the nodes that claim the tasks of one queue.
 #[derive(Debug, Default)]
@@ -30,6 +47,8 @@ pub(super) struct Contention {
     claims: BTreeMap<String, Claims>,
     /// The time that the claims of this node take, on average.
     claim_ms: u64,
+    /// When this node has last lost a task, or picked one of its own.
+    active_ms: u64,
     /// The furthest task that this node has picked.
     furthest: Option<Place>,
     /// What `furthest` was at this time.
@@ -51,9 +70,23 @@ impl Claims {
 }
 
 impl Contention {
-    /// Call this when another node has won a task.
-    pub fn note_loss(&mut self, now_ms: u64) {
+    /// Call this when another node has claimed a task at the same time as this one.
+    pub fn note_overlap(&mut self, now_ms: u64) {
         self.until_ms = now_ms + RIVAL_MS;
+    }
+
+    /// Call this when another node has won a task that this one wanted.
+    pub fn note_loss(&mut self, now_ms: u64) {
+        self.note_overlap(now_ms);
+        self.active_ms = now_ms;
+    }
+
+    /// Gives a node its share before its first claim has arrived.
+    pub fn note_rival(&mut self, host: &str, round_trip_ms: u64, now_ms: u64) {
+        self.claim_ms = self.claim_ms.max(round_trip_ms);
+        if self.claims.get(host).is_none_or(|claims| now_ms >= claims.last_ms + RIVAL_MS) {
+            self.note_claim(host, now_ms);
+        }
     }
 
     pub fn note_claim(&mut self, host: &str, at_ms: u64) {
@@ -69,7 +102,8 @@ impl Contention {
         self.claim_ms = (3 * self.claim_ms + took_ms) / 4;
     }
 
-    pub fn note_pick(&mut self, place: &Place) {
+    pub fn note_own_pick(&mut self, place: &Place, now_ms: u64) {
+        self.active_ms = now_ms;
         if !self.furthest.as_ref().is_some_and(|furthest| is_before(place, furthest)) {
             self.furthest = Some(place.clone());
         }
@@ -90,8 +124,8 @@ impl Contention {
         self.until_ms = rivals().map(|(_, claims)| claims.last_ms + RIVAL_MS).fold(self.until_ms, u64::max);
 
         let all: f64 = self.claims.values().map(|claims| claims.weight_at(now_ms)).sum();
-        let least = all.max(1.0) * SHARE_MIN / (rivals().count() + 1) as f64;
-        let weight = |claims: &Claims| claims.weight_at(now_ms).max(least);
+        let least = CLAIMS_ASSUMED + all * SHARE_MIN / (rivals().count() + 1) as f64;
+        let weight = |claims: &Claims| (CLAIMS_ASSUMED + claims.weight_at(now_ms)).max(least);
         let own = self.claims.get(&here).map_or(least, weight);
         let before: f64 = rivals().filter(|(name, _)| **name < here).map(|(_, claims)| weight(claims)).sum();
         let total = own + rivals().map(|(_, claims)| weight(claims)).sum::<f64>();
@@ -99,6 +133,7 @@ impl Contention {
             start: before / total,
             length: own / total,
             overdue: self.overdue.clone(),
+            active_ms: self.active_ms,
             turn_ms: (TURN_MS_MIN + 3 * self.claim_ms).min(TURN_MS_MAX),
         })
     }
@@ -110,17 +145,31 @@ pub(super) struct Share {
     start: f64,
     length: f64,
     overdue: Option<Place>,
+    active_ms: u64,
     turn_ms: u64,
 }
 
 impl Share {
-    pub fn includes(&self, place: &Place) -> bool {
-        self.distance(&place.1) < self.length || self.overdue.as_ref().is_some_and(|last| is_before(place, last))
+    pub fn includes(&self, place: &Place, proposer: Proposer) -> bool {
+        let is_own = match proposer {
+            Proposer::Nobody => self.distance(&place.1) < self.length,
+            Proposer::ThisNode => true,
+            Proposer::OtherNode => false,
+        };
+        is_own || self.overdue.as_ref().is_some_and(|last| is_before(place, last))
     }
 
-    /// How long an idle node leaves a task of another share alone. That differs from node to node.
-    pub fn wait_ms(&self, id: &str) -> u64 {
-        (self.turn_ms as f64 * (1.0 + 2.0 * self.distance(id))) as u64
+    /// True if this node, which has run out of tasks, may take one of another share that is ready since `since_ms`. The
+    /// wait differs from node to node. A node that has asked for an old task gets that time too, for it is about to
+    /// finish its share.
+    pub fn has_waited_for(&self, id: &str, proposer: Proposer, since_ms: i64, now_ms: u64) -> bool {
+        let since_ms = if proposer == Proposer::OtherNode { since_ms.max(self.active_ms as i64) } else { since_ms };
+        now_ms.saturating_sub_signed(since_ms) as f64 >= self.turn_ms as f64 * (1.0 + 2.0 * self.distance(id))
+    }
+
+    /// How many of so many tasks this node will probably do.
+    pub fn part_of(&self, tasks: usize) -> usize {
+        (tasks as f64 * self.length) as usize
     }
 
     /// The way from the start of this share to the point of a task.

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
 use folkmoot_base::requirements::Requirements;
+use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::contention::Share;
+use super::contention::{Proposer, Share, head_start_ms};
 use super::{IndexedQueue, IndexedTask, QueueIndex, QueueSortKey};
 use crate::host::Host;
 use crate::tasks::attempts::own_name;
@@ -22,8 +23,8 @@ use crate::workers::{Resources, Withheld};
 
 /// In a contended queue, a node looks for a task of its share among this many of the first ones.
 const CONTENDED_CHOICE: usize = 512;
-/// A node prepares this many of its next tasks, and two more for each claim that is under way.
-const AHEAD_MIN: usize = 16;
+/// A node prepares up to this many of its next tasks, and two more for each claim that is under way.
+const AHEAD_IN_STREAK: usize = 16;
 const AHEAD_MAX: usize = 128;
 /// It prepares none if its last pick is older than this, because other nodes would probably take them.
 const AHEAD_MS: u64 = 1_000;
@@ -90,12 +91,16 @@ pub(super) struct Lookahead {
     picked_ms: Option<u64>,
     /// After this many picks, half of the prepared tasks are left.
     picks_left: usize,
+    /// The picks since the last pause or loss. A member without a vote cannot see that another node has prepared the
+    /// same tasks, so it must prepare only a few until it knows its rivals.
+    streak: usize,
 }
 
 impl Lookahead {
     fn is_due_at_pick(&mut self, now_ms: u64) -> bool {
         let is_busy = self.picked_ms.replace(now_ms).is_some_and(|last_ms| now_ms < last_ms + AHEAD_MS);
         self.picks_left = self.picks_left.saturating_sub(1);
+        self.streak = if is_busy { self.streak + 1 } else { 0 };
         is_busy && self.picks_left == 0
     }
 }
@@ -118,8 +123,25 @@ pub(in crate::tasks) struct Pick {
     pub id: String,
     /// The pool from which the task takes resources, if it needs any.
     pub pool: Option<String>,
-    /// False if another node has more right to the task.
-    pub is_own_turn: bool,
+    pub turn: Turn,
+    /// True if the claim should give up as soon as another node asks for the same task.
+    pub yields: bool,
+}
+
+/// Says which node has the most right to a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::tasks) enum Turn {
+    Own,
+    /// Another node, which has had enough time to take it.
+    Missed,
+    Others,
+}
+
+impl Pick {
+    /// A task that the caller has named, and that takes no resources.
+    pub fn named(id: String) -> Self {
+        Self { id, pool: None, turn: Turn::Others, yields: false }
+    }
 }
 
 impl QueueIndex {
@@ -140,22 +162,41 @@ impl QueueIndex {
             if has_requirements { host.read_replica(|it| Offer::of(it, wish.worker)) } else { Offer::default() };
         let free = offer.room.less(&self.admissions.used(&offer.pool, wish.finished));
         let kept = has_requirements.then(|| self.task_to_keep_room_for(host, wish, &offer, &free)).flatten();
-        let share = self.share(wish, || host.read_replica(own_name).unwrap_or_default(), now_ms);
+        let first = self.fitting(wish, &offer, &free, kept.as_ref()).next()?.1.clone();
+        let own_name = || host.read_replica(own_name).unwrap_or_default();
+        let mut share = self.share(wish, own_name, now_ms);
+        let is_in_order = share.is_none() && !wish.is_offline;
+        let rival = is_in_order.then(|| host.read_replica(|replica| replica.rival_for(&name_of(&first)))).flatten();
+        if rival.is_some_and(|rival| rival.has_won) {
+            self.note_lost(host, wish.queues, &first);
+            share = self.share(wish, own_name, now_ms);
+        }
 
-        let fitting = self.fitting(wish, &offer, &free, kept.as_ref());
-        let (id, is_own_turn) = match wish.is_offline {
-            true => self.choose_offline(host, wish, fitting)?,
-            false => self.choose_with_quorum(wish, fitting, share.as_ref(), now_ms)?,
+        let fitting = || self.fitting(wish, &offer, &free, kept.as_ref());
+        let (id, turn) = if wish.is_offline {
+            let (id, is_own_turn) = self.choose_offline(host, wish, fitting())?;
+            (id, if is_own_turn { Turn::Own } else { Turn::Others })
+        } else if let Some(share) = &share {
+            host.read_replica(|replica| {
+                self.choose_in_share(wish, fitting(), share, |id| proposer(replica, id), now_ms)
+            })?
+        } else {
+            // The ballot of an older task is probably that of a node which has prepared it, and has no worker for it.
+            let age_ms = now_ms.saturating_sub_signed(self.tasks[&first].since_ms);
+            let is_being_claimed = rival.is_some_and(|rival| age_ms < head_start_ms(rival.round_trip_ms));
+            (&*first, if is_being_claimed { Turn::Others } else { Turn::Own })
         };
         let id = id.to_owned();
         let wanted = self.tasks[id.as_str()].requires.clone();
-        let pick = Pick { is_own_turn, ..self.hide(host, id, &offer, &wanted.needs) };
+        let yields = host.read_replica(|replica| may_yield(replica, &id, share.is_some()));
+        let pick = Pick { turn, yields, ..self.hide(host, id, &offer, &wanted.needs) };
 
-        if is_own_turn && !wish.is_offline && self.note_pick(&pick.id, now_ms) {
-            let fitting = self.fitting(wish, &offer, &free, kept.as_ref()).take(CONTENDED_CHOICE);
-            let own = fitting.filter(|place| share.as_ref().is_none_or(|share| share.includes(place)));
-            let upcoming = own.take((AHEAD_MIN + 2 * self.busy.len()).min(AHEAD_MAX));
-            let names = Vec::from_iter(upcoming.map(|(_, id)| format!("{COLLECTION}/{id}")));
+        if turn != Turn::Others && !wish.is_offline && self.note_pick(&pick, now_ms) {
+            let fitting = self.fitting(wish, &offer, &free, kept.as_ref());
+            let names = host.read_replica(|replica| {
+                let upcoming = self.upcoming(&pick, fitting, share.as_ref(), |id| proposer(replica, id), now_ms);
+                Vec::from_iter(upcoming.into_iter().map(name_of))
+            });
             if let Some(queue) = self.queues.get_mut(&self.tasks[pick.id.as_str()].queue) {
                 queue.lookahead.picks_left = names.len() / 2;
             }
@@ -170,11 +211,36 @@ impl QueueIndex {
     }
 
     /// Returns true if it is time to prepare further tasks.
-    pub(super) fn note_pick(&mut self, id: &str, now_ms: u64) -> bool {
-        let Some((id, task)) = self.tasks.get_key_value(id) else { return false };
+    pub(super) fn note_pick(&mut self, pick: &Pick, now_ms: u64) -> bool {
+        let Some((id, task)) = self.tasks.get_key_value(pick.id.as_str()) else { return false };
         let Some(queue) = self.queues.get_mut(&task.queue) else { return false };
-        queue.contention.note_pick(&(task.sort_key, id.clone()));
+        if pick.turn == Turn::Own {
+            queue.contention.note_own_pick(&(task.sort_key, id.clone()), now_ms);
+        }
         queue.lookahead.is_due_at_pick(now_ms)
+    }
+
+    /// The tasks that this node should prepare, because it will pick them next.
+    fn upcoming<'a>(
+        &self,
+        pick: &Pick,
+        fitting: impl Iterator<Item = &'a Place>,
+        share: Option<&Share>,
+        proposer: impl Fn(&str) -> Proposer,
+        now_ms: u64,
+    ) -> Vec<&'a str> {
+        let streak = self.queues.get(&self.tasks[pick.id.as_str()].queue).map_or(0, |queue| queue.lookahead.streak);
+        let wanted = ((streak / 2).min(AHEAD_IN_STREAK) + 2 * self.busy.len()).min(AHEAD_MAX);
+        let Some(share) = share else { return fitting.take(wanted).map(|(_, id)| &**id).collect() };
+        let choice = Vec::from_iter(fitting.take(CONTENDED_CHOICE).map(|place| (place, proposer(&place.1))));
+        // The others leave prepared tasks alone. So all nodes finish together only if each prepares less near the end.
+        let wanted = wanted.min((share.part_of(choice.len()) / 2).max(2 * self.busy.len()));
+        let (own, others): (Vec<_>, Vec<_>) = choice.into_iter().partition(|(place, by)| share.includes(place, *by));
+        let is_free = |((_, id), by): &(&Place, Proposer)| {
+            *by == Proposer::Nobody && share.has_waited_for(id, *by, self.tasks[id].since_ms, now_ms)
+        };
+        let free = others.into_iter().rev().filter(is_free);
+        own.into_iter().chain(free).take(wanted).map(|((_, id), _)| &**id).collect()
     }
 
     /// Picks one particular task, or says why it does not fit the worker.
@@ -198,7 +264,7 @@ impl QueueIndex {
         if pool.is_some() && !host.planted(Mutant::PicksNotCounted) {
             self.admissions.pick(&id, &offer.pool, needs);
         }
-        Pick { id, pool, is_own_turn: false }
+        Pick { pool, ..Pick::named(id) }
     }
 
     /// Offers a task again after an attempt to claim it.
@@ -207,12 +273,21 @@ impl QueueIndex {
         self.admissions.put_back(id);
     }
 
-    /// Marks the queue as contended after another node won a task.
-    pub(in crate::tasks) fn mark_contended(&mut self, queue: &str, now_ms: u64) {
-        if let Some(queue) = self.queues.get_mut(queue) {
+    /// Marks the queues of a claim as contended, because another node has won this task or is about to.
+    pub(in crate::tasks) fn note_lost<H: Host>(&mut self, host: &H, queues: &[String], id: &str) {
+        let now_ms = host.now().mono_ms();
+        let rival = host.read_replica(|replica| {
+            let rival = replica.rival_for(&name_of(id))?;
+            Some((replica.members().get(&rival.node)?.name.clone(), rival.round_trip_ms))
+        });
+        for name in queues {
+            let Some(queue) = self.queues.get_mut(name) else { continue };
             queue.contention.note_loss(now_ms);
+            if let Some((rival, round_trip_ms)) = &rival {
+                queue.contention.note_rival(rival, *round_trip_ms, now_ms);
+            }
             // The next tasks of this node are other ones now.
-            queue.lookahead.picks_left = 0;
+            (queue.lookahead.picks_left, queue.lookahead.streak) = (0, 0);
         }
     }
 
@@ -269,22 +344,21 @@ impl QueueIndex {
         merged.take_while(move |((of, _), _)| Some(*of) == urgency)
     }
 
-    /// Chooses the first task, or in a contended queue the first of this node's share. Also says whether it is this
-    /// node's turn for that task.
-    pub(super) fn choose_with_quorum<'a>(
+    /// Chooses a task of a contended queue: the first of this node's share, if there is one.
+    pub(super) fn choose_in_share<'a>(
         &'a self,
         wish: &Wish<'a>,
-        mut fitting: impl Iterator<Item = &'a Place>,
-        share: Option<&Share>,
+        fitting: impl Iterator<Item = &'a Place>,
+        share: &Share,
+        proposer: impl Fn(&str) -> Proposer,
         now_ms: u64,
-    ) -> Option<(&'a str, bool)> {
-        let Some(share) = share else { return fitting.next().map(|(_, id)| (&**id, true)) };
+    ) -> Option<(&'a str, Turn)> {
         // The others leave a node its share only once it has won a task. Until then, it has to get out of their way.
         let wanted = 4_usize.saturating_pow(wish.shunned.len().saturating_sub(1) as u32);
         let mut own = Vec::new();
         let mut others = Vec::new();
         for place in fitting.take(CONTENDED_CHOICE) {
-            if share.includes(place) {
+            if share.includes(place, proposer(&place.1)) {
                 own.push(&*place.1)
             } else {
                 others.push(&*place.1)
@@ -294,13 +368,16 @@ impl QueueIndex {
             }
         }
         if let Some(id) = own.pop() {
-            return Some((id, true));
+            return Some((id, Turn::Own));
         }
         // The other nodes take their tasks from the front.
-        let has_waited = |id: &str| now_ms.saturating_sub_signed(self.tasks[id].since_ms) >= share.wait_ms(id);
-        match others.iter().copied().rfind(|id| has_waited(id)) {
-            Some(id) => Some((id, true)),
-            None => Some((others.pop()?, false)),
+        match others
+            .iter()
+            .copied()
+            .rfind(|id| share.has_waited_for(id, proposer(id), self.tasks[*id].since_ms, now_ms))
+        {
+            Some(id) => Some((id, Turn::Missed)),
+            None => Some((others.pop()?, Turn::Others)),
         }
     }
 
@@ -372,6 +449,27 @@ impl QueueIndex {
             self.admissions.pools(Some(&task.queue)).filter(|other| place(other) < place(pool)).filter(could_take);
         before.nth(others as usize).is_none()
     }
+}
+
+fn name_of(id: &str) -> String {
+    format!("{COLLECTION}/{id}")
+}
+
+fn proposer(replica: &Replica, id: &str) -> Proposer {
+    match replica.consensus().last_proposer(&name_of(id)) {
+        None => Proposer::Nobody,
+        Some(node) if node == replica.id().node => Proposer::ThisNode,
+        Some(_) => Proposer::OtherNode,
+    }
+}
+
+fn may_yield(replica: &Replica, id: &str, is_contended: bool) -> bool {
+    // Two nodes that kept yielding the same task to each other would never get it.
+    if proposer(replica, id) == Proposer::OtherNode {
+        return false;
+    }
+    // A member without a vote cannot tell a rival from an old ballot, which is no reason to leave the exact order.
+    is_contended || replica.consensus().is_voter(&replica.id().node)
 }
 
 /// Merges sorted lists. It reads no more of them than its caller takes.

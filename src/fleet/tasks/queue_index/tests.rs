@@ -1,4 +1,4 @@
-use super::contention::{PASSED_MS, RIVAL_MS};
+use super::contention::{PASSED_MS, Proposer, RIVAL_MS};
 use super::*;
 use crate::tasks::fit::Offer;
 
@@ -27,11 +27,16 @@ fn pick(index: &mut QueueIndex, node: &str, now_ms: u64) -> Option<String> {
     let shunned = &BTreeSet::new();
     let wish = Wish { queues: &["q".to_owned()], worker: "ash", is_offline: false, shunned, finished: None };
     let share = index.share(&wish, || node.to_owned(), now_ms);
-    let fitting = index.fitting(&wish, &Offer::default(), &Resources::default(), None);
-    let (id, is_own_turn) = index.choose_with_quorum(&wish, fitting, share.as_ref(), now_ms)?;
-    let id = is_own_turn.then(|| id.to_owned())?;
+    let (id, turn) = {
+        let mut fitting = index.fitting(&wish, &Offer::default(), &Resources::default(), None);
+        match share {
+            Some(share) => index.choose_in_share(&wish, fitting, &share, |_| Proposer::Nobody, now_ms)?,
+            None => (&*fitting.next()?.1, Turn::Own),
+        }
+    };
+    let id = (turn != Turn::Others).then(|| id.to_owned())?;
     index.busy.insert(id.clone());
-    index.note_pick(&id, now_ms);
+    index.note_pick(&Pick { turn, ..Pick::named(id.clone()) }, now_ms);
     Some(id)
 }
 
@@ -64,7 +69,7 @@ fn only_due_tasks_are_picked_by_priority_and_then_by_age() {
 fn contended(claims: &[(&str, usize)]) -> QueueIndex {
     let mut index = QueueIndex::default();
     (0..300).for_each(|n| index.set(&n.to_string(), brief(TaskState::Pending, 0, n, 0)));
-    index.mark_contended("q", 0);
+    index.queues.get_mut("q").unwrap().contention.note_loss(0);
     for (node, count) in claims {
         (0..*count).for_each(|_| note_claim(&mut index, node, 0));
     }

@@ -184,3 +184,42 @@ fn decided_fields_survive_the_deletion_of_their_document() {
     world.settle();
     assert_eq!(world.host(1), "ash", "the register kept the decided value");
 }
+
+#[test]
+fn requests_that_yield_leave_a_register_to_one_of_them_after_half_a_round_trip() {
+    let mut world = world();
+    let asked = [0, 1, 2].map(|node| {
+        let change = FieldsChange { yields: true, take: Some(acquire(node as u128)), ..set(1 + node as u128, "ash") };
+        (node, world.ask(node, VM, QuorumRequest::Fields(change)))
+    });
+    world.hop();
+    let (yielded, running): (Vec<_>, Vec<_>) =
+        asked.into_iter().partition(|(node, id)| world.answer(*node, *id) == Some(Err(QuorumError::Busy)));
+    let [(winner, id)] = running[..] else { panic!("{running:?}") };
+    let rivals = |world: &TestCluster| {
+        let rivals = yielded.iter().map(|(node, _)| world.replica(*node).rival_for(VM).unwrap());
+        Vec::from_iter(rivals.map(|rival| (rival.node, rival.has_won)))
+    };
+    assert_eq!(rivals(&world), [(world.id(winner), false); 2]);
+
+    world.hop();
+    world.hop();
+    assert_eq!(rivals(&world), [(world.id(winner), true); 2]);
+    world.hop();
+    assert!(matches!(world.answer(winner, id), Some(Ok(QuorumReply::Fields(it))) if it.outcome == FieldsOutcome::Done));
+    world.settle();
+    assert_eq!(rivals(&world), [(world.id(winner), false); 2], "the document shows the decision");
+}
+
+#[test]
+fn a_request_that_a_voter_may_have_accepted_no_longer_yields() {
+    let mut world = world();
+    let id = world.ask(0, VM, QuorumRequest::Fields(FieldsChange { yields: true, ..set(1, "ash") }));
+    world.hop();
+    world.hop();
+    world.ask(1, VM, QuorumRequest::Fields(FieldsChange::read(RequestId(0))));
+    world.deliver(1, 0);
+    world.deliver(1, 2);
+    world.live(20);
+    assert!(matches!(world.answer(0, id), Some(Ok(QuorumReply::Fields(it))) if it.outcome == FieldsOutcome::Done));
+}

@@ -1,0 +1,150 @@
+//! More nodes with workers must not make a queue slower. These tests measure that in virtual time, which counts round
+//! trips and syncs, and does not depend on the speed of the host.
+
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use folkmoot_core::document::plan::Write;
+use folkmoot_fleet::Host;
+use folkmoot_fleet::host::locked;
+use folkmoot_fleet::tasks::workflow::address;
+use folkmoot_fleet::tasks::{Ended, NextClaim, Queue, TaskSpec, Tasks};
+use serde_json::json;
+
+use super::flows::SimHost;
+use super::plan::Plan;
+use super::scenario::Scenario;
+use super::simulation::Simulation;
+use super::trace::Trace;
+use super::world::HookChoice;
+
+const ROUND_TRIP_MS: u64 = 20;
+const LEASE: Duration = Duration::from_secs(60);
+
+/// A cluster with one queue, whose nodes are [`ROUND_TRIP_MS`] apart.
+struct Site {
+    simulation: Simulation,
+    pushed: usize,
+    /// The node of each task that is done.
+    done: Arc<Mutex<Vec<usize>>>,
+}
+
+impl Site {
+    fn new(nodes: usize, seed: u64) -> Self {
+        let delay_ms = ROUND_TRIP_MS / 2;
+        let text = format!(
+            "version = 1\nname = 'queue'\nextra_faults = false\ncluster.nodes = {nodes}\nworkload.rate = 0\n\
+             network = {{ delay_ms = [{delay_ms}, {delay_ms}], jitter_ms = 0.5 }}\ndisk.sync_ms = [0.2, 0.5]"
+        );
+        let plan = Plan::new(&Scenario::parse(&text).unwrap(), seed);
+        let simulation = Simulation::new(plan, HookChoice { mutant: None, rare: 0 }, Trace::default());
+        let mut site = Self { simulation, pushed: 0, done: Arc::default() };
+        site.pass_ms(10_000);
+        site
+    }
+
+    fn pass_ms(&mut self, ms: u64) {
+        self.simulation.run_until(self.simulation.driver.world.now_us + ms * 1_000);
+        assert!(self.simulation.driver.world.finding.is_none(), "{:?}", self.simulation.driver.world.finding);
+    }
+
+    /// Pushes tasks at the first node.
+    fn push(&mut self, count: usize) {
+        let numbers = self.pushed..self.pushed + count;
+        self.pushed += count;
+        self.simulation.driver.world.begin_flow(0, None, move |host| async move {
+            for id in numbers.map(|n| format!("job-{n}")) {
+                let spec = TaskSpec { queue: "q".into(), ..TaskSpec::default() };
+                let fields = Tasks::on(host.clone()).new_fields(&id, &spec).await.unwrap();
+                host.write(&[(address(&id).unwrap(), Write::Put(fields))]).unwrap();
+            }
+        });
+    }
+
+    /// Starts so many workers in all, at these nodes in turn.
+    fn start(&mut self, workers: usize, nodes: Range<usize>) {
+        for (n, node) in nodes.cycle().take(workers).enumerate() {
+            let done = self.done.clone();
+            self.simulation.driver.world.begin_flow(node, None, move |host| work(host, format!("w{node}-{n}"), done));
+        }
+    }
+
+    /// The time until all tasks are done.
+    fn finish_ms(&mut self) -> u64 {
+        let is_finished = |_: &u64| {
+            self.pass_ms(1);
+            locked(&self.done).len() == self.pushed
+        };
+        (1..60_000).find(is_finished).expect("each task must be done, and only once")
+    }
+}
+
+async fn work(host: SimHost, worker: String, done: Arc<Mutex<Vec<usize>>>) {
+    let queue = Queue::on(host.clone(), "q");
+    loop {
+        let mut next = queue.claim(&worker, LEASE, Duration::from_secs(30)).await.unwrap();
+        while let Some(claim) = next {
+            host.sleep(Duration::from_millis(1)).await;
+            let (ended, wanted) = (Ended::Done { result: json!(1) }, NextClaim { worker: &worker, lease: LEASE });
+            next = queue.end_and_claim(&claim.task.id, claim.hold(), &ended, wanted).await.unwrap().next;
+            locked(&done).push(host.index());
+        }
+    }
+}
+
+/// The time for a backlog, and the number of tasks that each of the workers' nodes has done.
+fn backlog(members: usize, tasks: usize, workers: usize, nodes: Range<usize>, seed: u64) -> (u64, Vec<usize>) {
+    let mut site = Site::new(members, seed);
+    site.push(tasks);
+    site.pass_ms(2_000);
+    site.start(workers, nodes.clone());
+    let took_ms = site.finish_ms();
+    (took_ms, nodes.map(|node| locked(&site.done).iter().filter(|it| **it == node).count()).collect())
+}
+
+/// Nodes that start at the same moment cannot know of each other. A loser needs a round trip to find other tasks, and two
+/// to take over the last ones of a slower node. This does not grow with the queue.
+const START_AND_END_MS: u64 = 3 * ROUND_TRIP_MS;
+
+#[test]
+fn the_same_workers_are_as_fast_at_three_nodes_as_at_one() {
+    for (seed, (tasks, workers)) in (1..).zip([(45, 3), (60, 12)]) {
+        let (alone_ms, _) = backlog(3, tasks, workers, 0..1, seed);
+        let (spread_ms, shares) = backlog(3, tasks, workers, 0..3, seed);
+        eprintln!("{workers} workers: {alone_ms} ms at one node, {spread_ms} ms at three, {shares:?}");
+        assert!(spread_ms <= alone_ms + START_AND_END_MS, "{workers} workers: {spread_ms} ms against {alone_ms}");
+        assert!(shares.iter().all(|share| *share >= tasks / 6), "a node starves: {shares:?}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn each_further_node_with_workers_makes_a_queue_faster() {
+    // The last members do not vote.
+    for (members, first) in [(8, 5), (3, 0)] {
+        for (seed, workers) in (1..).zip([1, 1, 2]) {
+            let times = [1, 2, 3].map(|n| backlog(members, 60 * workers, n * workers, first..first + n, seed).0);
+            eprintln!("{members} members, {workers} workers each: {times:?}");
+            assert!(times.is_sorted_by(|fewer, more| more < fewer), "seed {seed}, {members} members: {times:?}");
+        }
+    }
+}
+
+#[test]
+fn idle_workers_at_other_nodes_do_not_delay_a_new_task() {
+    let wait_ms = |nodes: Range<usize>| {
+        let mut site = Site::new(3, 1);
+        site.start(nodes.len(), nodes);
+        let one_task = |_| {
+            site.pass_ms(1_500);
+            site.push(1);
+            site.finish_ms()
+        };
+        (0..8).map(one_task).max().unwrap()
+    };
+    let (alone_ms, spread_ms) = (wait_ms(0..1), wait_ms(0..3));
+    eprintln!("one task: {alone_ms} {spread_ms}");
+    // Another node may get the task, which first has to travel there. But nobody pays for a lost ballot.
+    assert!(spread_ms < alone_ms + ROUND_TRIP_MS, "{spread_ms} ms against {alone_ms}");
+}
