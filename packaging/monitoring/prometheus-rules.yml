@@ -18,7 +18,7 @@ groups:
             checkpoint_stale|checkpoint_failed|skewed|clock_behind|conflict_backlog|conflict_critical|conflict_recurring|\
             resolver_failed|vm_unconfirmed|vm_split|vm_stray|vm_crashing|\
             vm_down|service_unavailable|job_failed|job_missed|queue_stuck|task_failed|task_result_lost|\
-            embeddings_failed|token_expiring|limit_near\
+            embeddings_failed|webhook_failed|token_expiring|limit_near\
             )$` $labels.kind }}{{ $labels.kind }}{{ else }}add-your-own-rules{{ end }}"
 
       # The other rules cover problems for which a node has no alert.

@@ -103,7 +103,12 @@ pub async fn knowledge(RemoteArgs { api, command }: RemoteArgs<KnowledgeCommand>
             let mut filter = KnowledgeFilter { kind, source, text, superseded, memory: None, after: None };
             let page = async |after| {
                 filter.after = after;
-                knowledge.list(&filter).await.map(|page| Page { items: page.items, next: page.next })
+                knowledge.list(&filter).await.map(|page| {
+                    if let Some(warning) = page.warning.filter(|_| filter.after.is_none()) {
+                        output.say(warning);
+                    }
+                    Page { items: page.items, next: page.next }
+                })
             };
             let cells = |item: &Map<String, Value>| {
                 let field = |name: &str| item.get(name).map(word_of).unwrap_or_default();

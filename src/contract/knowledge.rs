@@ -78,6 +78,9 @@ pub struct KnowledgeListing {
     pub items: Vec<Map<String, Value>>,
     /// To get the next page, send this as `after`. Null on the last page.
     pub next: Option<String>,
+    /// Set if the search for the text lacked vectors, and so may have missed statements with a similar meaning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The item to compare: the `id` of a stored item, or the `type` and `content` of a new text. The text is not stored.
@@ -137,6 +140,9 @@ pub struct MemoryReview {
     pub disputed: BTreeMap<String, Vec<String>>,
     /// The names of the entities that fit the text.
     pub similar: BTreeSet<String>,
+    /// Set if the search for the text lacked vectors, and so may have missed statements with a similar meaning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The state of the index that a node uses to compare items.

@@ -56,7 +56,8 @@ impl NearestQuery {
 pub struct Neighbours {
     /// The results, the nearest first.
     pub items: Vec<Neighbour>,
-    /// Names a document that is left out, because its embedding is not valid or the filter failed for it.
+    /// Names a document that is left out, because its text has no vector yet, its embedding is not valid, or the
+    /// filter failed for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use folkmoot_contract::MemoryQuestion;
+use folkmoot_contract::{MemoryQuestion, MemoryReview};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -135,12 +135,15 @@ pub(crate) async fn search_nodes(call: Call, SearchNodes { query }: SearchNodes)
             return Ok(all.reviewed(found).limited(&call).into());
         }
     }
-    let similar = review(&call, MemoryQuestion { text: Some(query.clone()), check: Vec::new() }).await?.similar;
+    let question = MemoryQuestion { text: Some(query.clone()), check: Vec::new() };
+    let MemoryReview { similar, warning, .. } = review(&call, question).await?;
     let memory = all.clone();
     let mut ranked = off_thread(move || search::ranked(&memory.shown, &query, &similar)).await?;
     ranked.add_relations(all.relations_of(&call, &ranked.found.entities).await?);
-    if ranked.is_cut {
-        call.warn("these are only the best matches; open_nodes returns whole entities".to_owned());
+    let cut = ranked.is_cut.then(|| "these are only the best matches; open_nodes returns whole entities".to_owned());
+    // A call keeps only its first warning.
+    if let Some(warnings) = warning.into_iter().chain(cut).reduce(|first, second| format!("{first}. Also, {second}")) {
+        call.warn(warnings);
     }
     Ok(all.reviewed(ranked.found).limited(&call).into())
 }

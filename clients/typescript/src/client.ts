@@ -86,7 +86,7 @@ export class Client {
   #waiters = new Waiters();
   readonly conflicts: Conflicts = new Conflicts(this);
   readonly history: History = new History(this, (message) => this.#nodes.warn(message));
-  readonly knowledge: Knowledge = new Knowledge(this);
+  readonly knowledge: Knowledge = new Knowledge(this, (message) => this.#nodes.warn(message));
   readonly schemas: Schemas = new Schemas(this);
   readonly tasks: Tasks;
   readonly workers: Workers;

@@ -95,16 +95,19 @@ export class History {
 
 /** The statements that agents share. */
 export class Knowledge {
-  constructor(private client: Client) {}
+  constructor(
+    private client: Client,
+    private warn: Warn,
+  ) {}
 
   /** Adds an item. The result has its `id` and the `findings`. */
   async add(type: string, content: string, fields: KnowledgeOptions = {}): Promise<ApiObject> {
     return this.client.write("POST", "/v1/knowledge", statement("add", type, content, fields));
   }
 
-  /** Yields the items that match filters such as `type`, `source` and `text`. */
+  /** Yields the items that match filters such as `type`, `source` and `text`. Warns if a search lacks vectors. */
   find(filters: ApiObject = {}): AsyncGenerator<ApiObject, void> {
-    return pages(this.client, "/v1/knowledge", filters);
+    return pages(this.client, "/v1/knowledge", filters, "after", this.warn);
   }
 
   /** Compares a text with the items of its type, and adds nothing. The result has the `findings`. */

@@ -236,3 +236,13 @@ test("a promise or a function is never ignored", LIMIT, async (t) => {
   assert.throws(() => client.vms.hold("v", assert.fail), /takes only a name/);
   assert.throws(() => client.queue("q", assert.fail), /takes only a name/);
 });
+
+test("a search of the knowledge passes on the warning that it lacks vectors", LIMIT, async (t) => {
+  const warning = "2 statements have no vector yet";
+  const warnings = [];
+  const answer = async () => Response.json({ items: [], next: null, warning });
+  const client = new Client({ nodes: url, onWarning: (it) => warnings.push(it) }, { fetch: answer, unsent() {} });
+  t.after(() => client.close());
+  for await (const item of client.knowledge.find({ text: "tea" })) assert.fail(item);
+  assert.deepEqual(warnings, [warning]);
+});

@@ -29,7 +29,7 @@ pub struct BuiltInAlert {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltInAlert; 49] = [
+pub static BUILT_INS: [BuiltInAlert; 50] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
         .advise("Start the voters that `folkmoot members ls --voters` marks as unreachable, or repair the network"),
@@ -176,6 +176,9 @@ pub static BUILT_INS: [BuiltInAlert; 49] = [
     state("embeddings_failed", Warning, Work, "The embeddings endpoint of this node does not work")
         .after(30)
         .advise("Start its server, or correct the setting `embeddings`. The node then adds the missing vectors"),
+    state("webhook_failed", Warning, Work, "This node cannot send its alerts to the webhook")
+        .after(30)
+        .advise("Start its server, or correct `webhook` in the `alerts_file`. Then reload the node"),
     state("token_expiring", Warning, Limits, "A token expires soon or has expired, and was made for this many hours")
         .above(0.0)
         .advise("Create a token with the same name, and give it to the client"),

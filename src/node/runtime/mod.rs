@@ -27,6 +27,7 @@ pub(crate) mod reachability;
 pub(crate) mod recent;
 pub(crate) mod replica_lock;
 pub(crate) mod requests;
+pub(crate) mod retry;
 mod rewrites;
 pub mod ring;
 mod scrub;

@@ -8,6 +8,7 @@ pub mod kubernetes;
 mod large_requests;
 pub mod log;
 pub mod memory;
+mod outages;
 pub mod ownership;
 pub mod packaging;
 pub mod refusal;

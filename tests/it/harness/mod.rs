@@ -4,6 +4,7 @@ mod cluster;
 mod command;
 pub mod conflict;
 mod events;
+pub mod faulty;
 pub mod files;
 mod http;
 mod node;

@@ -1,6 +1,6 @@
-//! The client of an OpenAI-compatible embeddings endpoint.
+//! The client of an OpenAI-compatible embeddings endpoint. It remembers whether the endpoint works, and how long to
+//! pause after a failure.
 
-use std::error::Error;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -10,21 +10,21 @@ use folkmoot_fleet::vector::{Embedding, UnitVector};
 use reqwest::{Client, Url, redirect};
 use serde::Deserialize;
 use serde_json::json;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::{Mutex, MutexGuard, OnceCell, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::runtime::retry::{Backoff, Blame, CONNECT_TIMEOUT, Failure, PAUSE_MAX, PAUSE_MIN, REQUEST_TIMEOUT};
 
 /// Only the start of a text is sent. Small models read 256 to 512 tokens, and some servers refuse longer texts.
 const TEXT_BYTES_MAX: usize = 1_500;
-/// The number of texts in one request.
+/// The maximum number of texts in one request.
 pub(crate) const BATCH_LEN: usize = 32;
 /// 32 vectors of 8,192 numbers, at 32 bytes for each number.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
 /// A request that can do without a vector waits this long for it.
 const SHORT_WAIT: Duration = Duration::from_secs(2);
-/// Other requests wait this long. A server may first have to load its model.
-const LONG_WAIT: Duration = Duration::from_secs(20);
-/// The pauses between the tests of an endpoint that fails.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// A text that every working endpoint accepts.
+const PROBE: [&str; 1] = ["test"];
 
 /// The service that turns texts into embedding vectors. It is written as the URL of an OpenAI-compatible API, `#`, and
 /// the name of a model: `http://127.0.0.1:11434/v1#all-minilm`. A password in the URL is sent as the API key. Neither
@@ -88,8 +88,28 @@ impl fmt::Debug for EmbeddingsEndpoint {
 pub(crate) struct Embedder {
     endpoint: EmbeddingsEndpoint,
     client: OnceCell<Client>,
-    /// Set if the last request failed.
-    failure: watch::Sender<Option<EmbedError>>,
+    state: watch::Sender<EndpointState>,
+    /// Held for each request in the background. See [`Embedder::next_turn`].
+    turn: Mutex<()>,
+}
+
+#[derive(Debug, Default)]
+struct EndpointState {
+    /// Set while the endpoint fails.
+    failure: Option<EmbedError>,
+    backoff: Backoff,
+    /// The time of the next attempt in the background.
+    retry_at: Option<Instant>,
+    /// The end of the last `Retry-After`. Not even a search sends a request before it.
+    limited_until: Option<Instant>,
+}
+
+/// A request that gave no vectors.
+#[derive(Debug)]
+pub(crate) struct BatchError {
+    pub error: EmbedError,
+    /// True if the endpoint works, but not for one of these texts.
+    pub is_about_texts: bool,
 }
 
 #[derive(Deserialize)]
@@ -106,7 +126,7 @@ struct EmbeddingsItem {
 
 impl Embedder {
     pub fn new(endpoint: EmbeddingsEndpoint) -> Self {
-        Self { endpoint, client: OnceCell::new(), failure: watch::Sender::new(None) }
+        Self { endpoint, client: OnceCell::new(), state: watch::Sender::default(), turn: Mutex::default() }
     }
 
     pub fn model(&self) -> &str {
@@ -114,75 +134,137 @@ impl Embedder {
     }
 
     pub fn failure(&self) -> Option<EmbedError> {
-        self.failure.borrow().clone()
+        self.state.borrow().failure.clone()
     }
 
-    /// Tests the endpoint with a trivial text.
-    pub async fn probe(&self) -> bool {
-        self.embed(&["test"]).await.is_ok()
+    /// Waits for the end of the pause after a failure. While the caller holds the turn, its own request tests the
+    /// endpoint. A probe would hide an outage, because a trivial text passes a limit that real texts do not.
+    pub async fn next_turn(&self) -> MutexGuard<'_, ()> {
+        let turn = self.turn.lock().await;
+        self.until_pause_ends().await;
+        turn
     }
 
-    pub async fn until_working(&self) {
-        let _ = self.failure.subscribe().wait_for(Option::is_none).await;
-    }
-
-    /// Tests the endpoint at the start and after each failure, until it works. Never returns.
+    /// Probes the endpoint at the start, and while it fails and nothing else is to be sent. Never returns.
     pub async fn monitor(&self) {
+        let mut turn = Some(self.next_turn().await);
         loop {
-            let mut pause = PAUSE_MIN;
-            while !self.probe().await {
-                tokio::time::sleep(pause).await;
-                pause = PAUSE_MAX.min(2 * pause);
+            match turn {
+                Some(_turn) => _ = self.embed_batch(&PROBE).await,
+                None => sleep(PAUSE_MIN).await,
             }
-            let _ = self.failure.subscribe().wait_for(Option::is_some).await;
-            tokio::time::sleep(PAUSE_MIN).await;
+            let _ = self.state.subscribe().wait_for(|state| state.failure.is_some()).await;
+            self.until_pause_ends().await;
+            turn = self.turn.try_lock().ok();
         }
     }
 
-    /// Returns exactly one vector for each text.
-    pub async fn embed(&self, texts: &[&str]) -> Result<Vec<Embedding>, EmbedError> {
-        self.embed_within(texts, LONG_WAIT).await
+    /// Returns exactly one vector for each text. The caller must hold [the turn](Embedder::next_turn).
+    pub async fn embed_batch(&self, texts: &[&str]) -> Result<Vec<Embedding>, BatchError> {
+        self.attempt(texts, Instant::now() + REQUEST_TIMEOUT).await
+    }
+
+    /// For a search that needs the vector. It waits for a short `Retry-After`, and fails at once during a long one.
+    pub async fn embed(&self, text: &str) -> Result<Embedding, EmbedError> {
+        let limited_for = self.limited_for();
+        if limited_for > PAUSE_MAX {
+            return Err(EmbedError::Failed(format!("it wants no request for another {} s", limited_for.as_secs())));
+        }
+        sleep(limited_for).await;
+        let outcome = self.attempt(&[text], Instant::now() + REQUEST_TIMEOUT - limited_for).await;
+        Ok(outcome.map_err(|failure| failure.error)?.remove(0))
     }
 
     /// For callers that can do without the vector. They do not wait for an endpoint that has failed.
     pub async fn try_embed(&self, text: &str) -> Option<Embedding> {
-        if text.trim().is_empty() || self.failure().is_some() {
+        if text.trim().is_empty() || self.failure().is_some() || !self.limited_for().is_zero() {
             return None;
         }
-        self.embed_within(&[text], SHORT_WAIT).await.ok()?.pop()
+        self.attempt(&[text], Instant::now() + SHORT_WAIT).await.ok()?.pop()
     }
 
-    async fn embed_within(&self, texts: &[&str], wait: Duration) -> Result<Vec<Embedding>, EmbedError> {
-        let outcome = self.request(texts, wait).await.map_err(EmbedError::Failed);
-        match (self.failure.send_replace(outcome.as_ref().err().cloned()), &outcome) {
-            (None, Err(error)) => tracing::warn!(endpoint = %self.endpoint, "{error}. Vectors will be added later"),
-            (Some(_), Ok(_)) => tracing::info!(endpoint = %self.endpoint, "the embeddings endpoint works again"),
-            _ => {}
+    fn limited_for(&self) -> Duration {
+        let until = self.state.borrow().limited_until;
+        until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
+    }
+
+    async fn until_pause_ends(&self) {
+        // A search can fail in the meantime, and make the pause longer.
+        while let Some(end) = self.end_of_pause() {
+            sleep_until(end).await;
         }
-        outcome
     }
 
-    async fn request(&self, texts: &[&str], wait: Duration) -> Result<Vec<Embedding>, String> {
+    fn end_of_pause(&self) -> Option<Instant> {
+        let state = self.state.borrow();
+        state.retry_at.max(state.limited_until).filter(|end| *end > Instant::now())
+    }
+
+    async fn attempt(&self, texts: &[&str], deadline: Instant) -> Result<Vec<Embedding>, BatchError> {
+        let failure = match self.request(texts, deadline).await {
+            Ok(vectors) => {
+                self.on_success();
+                return Ok(vectors);
+            }
+            Err(failure) => failure,
+        };
+        if !failure.may_be_about_request() || texts == PROBE {
+            return Err(self.on_failure(failure));
+        }
+        // A wrong model gets the same status as a text that is too long. Only another text tells the two apart.
+        if let Err(failure) = self.request(&PROBE, deadline).await {
+            return Err(self.on_failure(failure));
+        }
+        self.on_success();
+        Err(BatchError { error: EmbedError::Failed(failure.cause), is_about_texts: true })
+    }
+
+    fn on_success(&self) {
+        self.state.send_modify(|state| {
+            if state.failure.is_some() {
+                tracing::info!(endpoint = %self.endpoint, "the embeddings endpoint works again");
+            }
+            *state = EndpointState { limited_until: state.limited_until, ..EndpointState::default() };
+        });
+    }
+
+    fn on_failure(&self, Failure { cause, retry_after, .. }: Failure) -> BatchError {
+        let error = EmbedError::Failed(cause);
+        let now = Instant::now();
+        self.state.send_modify(|state| {
+            if state.failure.replace(error.clone()).is_none() {
+                tracing::warn!(endpoint = %self.endpoint, "{error}. Vectors will be added later");
+            }
+            state.retry_at = Some(now + state.backoff.next_pause(retry_after));
+            state.limited_until = state.limited_until.max(retry_after.map(|pause| now + pause));
+        });
+        BatchError { error, is_about_texts: false }
+    }
+
+    async fn request(&self, texts: &[&str], deadline: Instant) -> Result<Vec<Embedding>, Failure> {
         let EmbeddingsEndpoint { url, model, key } = &self.endpoint;
-        let client = self.client.get_or_try_init(|| std::future::ready(new_client(url))).await.map_err(cause)?;
+        let client = self.client.get_or_try_init(|| std::future::ready(new_client(url))).await?;
         let input: Vec<&str> = texts.iter().map(|text| &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]).collect();
+        let wait = deadline.saturating_duration_since(Instant::now());
         let mut request = client.post(url.clone()).timeout(wait).json(&json!({ "model": model, "input": input }));
         if let Some(key) = key {
             request = request.bearer_auth(key);
         }
-        let mut response = request.send().await.map_err(cause)?;
+        let mut response = request.send().await?;
         let mut body = Vec::new();
         if !response.status().is_success() {
             // The body may quote the key, or the text of another client.
-            return Err(format!("it answered {} for the model {model}", response.status()));
+            let cause = format!("it answered {} for the model {model}", response.status());
+            return Err(Failure::of_response(&response, cause));
         }
-        while let Some(chunk) = response.chunk().await.map_err(cause)? {
+        while let Some(chunk) = response.chunk().await? {
             body.extend_from_slice(&chunk);
             if body.len() > ANSWER_BYTES_MAX {
-                return Err(format!("its answer has more than {} MiB", ANSWER_BYTES_MAX >> 20));
+                return Err(Failure::of_service(format!("its answer has more than {} MiB", ANSWER_BYTES_MAX >> 20)));
             }
         }
-        parse(&body, texts.len())
+        // Some models give no valid vector for some texts.
+        parse(&body, texts.len()).map_err(|cause| Failure { blame: Blame::Request, ..Failure::of_service(cause) })
     }
 }
 
@@ -202,15 +284,10 @@ fn parse(body: &[u8], texts: usize) -> Result<Vec<Embedding>, String> {
 fn new_client(url: &Url) -> reqwest::Result<Client> {
     // This fails if the program has already chosen a provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let builder = Client::builder().redirect(redirect::Policy::none()).user_agent("folkmoot");
+    let builder =
+        Client::builder().connect_timeout(CONNECT_TIMEOUT).redirect(redirect::Policy::none()).user_agent("folkmoot");
     // A server without TLS is local. It needs no proxy, and the host may have no CAs.
     if url.scheme() == "https" { builder.build() } else { builder.no_proxy().tls_certs_only([]).build() }
-}
-
-fn cause(error: reqwest::Error) -> String {
-    let error = error.without_url();
-    let causes = std::iter::successors(Some(&error as &dyn Error), |cause| (*cause).source());
-    causes.last().map(ToString::to_string).unwrap_or_default()
 }
 
 #[cfg(test)]

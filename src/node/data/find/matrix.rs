@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
+use folkmoot_core::document::schema::EMBEDDING_FIELDS;
 use folkmoot_core::query::{FieldReader, FieldSource};
 use folkmoot_fleet::vector::{QuantizedVectors, QueryVector, UnitVector, VectorError};
 use parking_lot::{Mutex, RwLock};
@@ -17,6 +18,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::FindError;
 use super::scan::{CandidateDocument, CandidateSlices, SearchScan};
+use super::texts::{lacks_vector, text_field};
 
 /// A node keeps the matrices of this many fields. A matrix takes one byte for each dimension, and about 150 bytes for
 /// each document. So it needs less memory than its documents.
@@ -58,7 +60,11 @@ impl MatrixCache {
     pub fn drop_outdated(&self, document_count: impl Fn(&str) -> usize) {
         // This copy also makes sure that the matrices are freed without the lock.
         let mut outdated = Vec::from_iter(self.0.lock().all.iter().map(|(_, matrix)| matrix.clone()));
-        outdated.retain(|matrix| 2 * document_count(&matrix.collection) < matrix.rows.read().len());
+        outdated.retain(|matrix| {
+            let documents = document_count(&matrix.collection);
+            let rows = matrix.rows.read().len();
+            2 * documents < rows.max(matrix.waiting.read().len())
+        });
         self.0.lock().all.retain(|(_, matrix)| !outdated.iter().any(|other| Arc::ptr_eq(matrix, other)));
     }
 }
@@ -84,6 +90,8 @@ pub(super) struct EmbeddingMatrix {
     progress: Mutex<MatrixProgress>,
     /// One row for each document that has a value in the field.
     rows: RwLock<BTreeMap<Arc<str>, EmbeddingRow>>,
+    /// The documents whose texts wait for a vector in this field, each with the last update that has seen it.
+    waiting: RwLock<BTreeMap<Arc<str>, u64>>,
 }
 
 /// Says up to which change of the documents and the schemas an in-memory index for vector search (a *matrix*) is
@@ -125,7 +133,14 @@ impl EmbeddingMatrix {
         let collection = collection.to_owned();
         let field = field.to_owned();
         let updater = Arc::new(Semaphore::new(1));
-        Self { collection, field, updater, progress: Mutex::default(), rows: RwLock::default() }
+        Self {
+            collection,
+            field,
+            updater,
+            progress: Mutex::default(),
+            rows: RwLock::default(),
+            waiting: RwLock::default(),
+        }
     }
 
     /// Includes all writes that the node had before this call. If the search is stopped, the finished rows stay.
@@ -144,6 +159,7 @@ impl EmbeddingMatrix {
                     let copies = walk.copy(name)?;
                     if copies.is_empty() {
                         self.rows.write().remove(name);
+                        self.waiting.write().remove(name);
                     }
                     Ok(copies)
                 };
@@ -152,6 +168,7 @@ impl EmbeddingMatrix {
             None => {
                 self.read(&walk, walk.slices(&walk.selection(None), &[]), after)?;
                 self.rows.write().retain(|_, row| row.round == after.round);
+                self.waiting.write().retain(|_, round| *round == after.round);
             }
         }
         *self.progress.lock() = after;
@@ -190,6 +207,13 @@ impl EmbeddingMatrix {
         }
     }
 
+    /// The documents whose texts wait for a vector, among the names that start with `scope`.
+    pub fn waiting(&self, scope: &str) -> Vec<Arc<str>> {
+        let waiting = self.waiting.read();
+        let names = waiting.range::<str, _>((Bound::Included(scope), Bound::Unbounded)).map(|(name, _)| name);
+        names.take_while(|name| name.starts_with(scope)).cloned().collect()
+    }
+
     /// The bound of one document.
     pub fn bound(&self, name: &str, probe: &QueryVector) -> Option<f64> {
         probe.cosine_upper_bound(self.rows.read().get(name)?.embeddings.as_ref().ok()?)
@@ -201,10 +225,24 @@ impl EmbeddingMatrix {
         slices: CandidateSlices<'_>,
         progress: MatrixProgress,
     ) -> Result<(), FindError> {
+        let rules = walk.rules();
+        let text_field = text_field(&self.collection, rules.of(&self.collection).0);
+        let text_field = text_field.filter(|_| self.field == EMBEDDING_FIELDS[0]);
         walk.visit_all(slices, &mut |copy, reader| {
             self.set_row(copy, reader, progress);
+            if let Some(text_field) = text_field {
+                self.set_waiting(&copy.0, lacks_vector(reader, text_field), progress.round);
+            }
             Ok(ControlFlow::Continue(()))
         })
+    }
+
+    fn set_waiting(&self, name: &Arc<str>, is_waiting: bool, round: u64) {
+        if is_waiting {
+            self.waiting.write().insert(name.clone(), round);
+        } else {
+            self.waiting.write().remove(name);
+        }
     }
 
     fn set_row(

@@ -7,7 +7,8 @@
 //! `projection` reads the selected values. `defaults` supplies the values that a task does not store, and `unstored`
 //! refuses those of a worker.
 //!
-//! `nearest` finds documents by their embeddings. `matrix` keeps a compressed copy of them.
+//! `nearest` finds documents by their embeddings. `matrix` keeps a compressed copy of them. `embedder` computes the
+//! embedding of a text, and `texts` says which texts lack one.
 //!
 //! A search runs on its own thread. It holds the replica's lock only to copy a slice of documents, and the copies share
 //! their memory with the originals. It evaluates the filter without the lock. All copies show one
@@ -28,6 +29,7 @@ mod search;
 mod sorted;
 #[cfg(test)]
 mod tests;
+pub(crate) mod texts;
 mod unstored;
 mod validation;
 

@@ -4,7 +4,7 @@
 //! the order of their bounds, and computes their exact scores. It ends when no other document can get into the result.
 //! If the filter refuses too many of them, the search walks through the documents that match the filter instead.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -29,6 +29,8 @@ use crate::data::DataNode;
 
 /// Besides four candidates for each result, the search reads at most this many in the order of their bounds.
 const SPARE_CANDIDATES_MAX: usize = 2_048;
+/// A warning counts at most this many texts that have no vector, because it must test the filter for each.
+const WAITING_COUNTED_MAX: usize = 1_000;
 /// The maximum size of the fields of all results, as JSON. A page of a list has the same limit.
 pub(super) const RESULT_BYTES_MAX: usize = 16 << 20;
 
@@ -56,8 +58,7 @@ pub(crate) async fn find_nearest(
         (Some(vector), None) => (vector.clone(), None),
         (None, Some(text)) if !text.trim().is_empty() => {
             let embedder = embedder.ok_or(FindError::Embed(EmbedError::NoEndpoint))?;
-            let mut vectors = embedder.embed(&[text]).await.map_err(FindError::Embed)?;
-            (vectors.remove(0), Some(embedder.model().to_owned()))
+            (embedder.embed(text).await.map_err(FindError::Embed)?, Some(embedder.model().to_owned()))
         }
         _ => return Err(FindError::Combination("give either `vector`, or a `text` that is not empty")),
     };
@@ -79,10 +80,10 @@ struct Exclusions {
 }
 
 impl Exclusions {
-    fn excludes(&self, name: &str, field: &str, reader: &FieldReader<'_>) -> bool {
+    fn has_other_model(&self, field: &str, reader: &FieldReader<'_>) -> bool {
         let [embedding, model, _] = EMBEDDING_FIELDS;
         let differs = |own: &str| reader.field(model).is_some_and(|it| it.as_str().is_some_and(|it| it != own));
-        self.superseded.contains(name) || field == embedding && self.model.as_deref().is_some_and(differs)
+        field == embedding && self.model.as_deref().is_some_and(differs)
     }
 }
 
@@ -116,7 +117,9 @@ fn search(
     matrix.update(&walk)?;
     let ranking = matrix.rank(&walk.scope, &probe, 4 * limit + SPARE_CANDIDATES_MAX);
     let warning = explain(&ranking, &field, &probe)?;
-    let best = TopResults { field: &field, probe: &probe, exclusions, limit, items: RefCell::default() };
+    let waiting = explain_waiting(&walk, &matrix, &exclusions)?;
+    let (items, of_other_model) = Default::default();
+    let best = TopResults { field: &field, probe: &probe, exclusions, limit, items, of_other_model };
     best.fill(&walk, &matrix, &ranking)?;
     // The matrix can be newer than the state of the search, so its bounds do not hold for these documents.
     walk.visit_matching(Box::new(std::iter::once(Ok(walk.copy_changed()))), &mut |copy, reader| {
@@ -128,7 +131,34 @@ fn search(
         walk.check_types()?;
     }
     walk.warn_of_unseen_paths();
-    Ok(Nearest { items, warning: walk.warning.take().or(warning) })
+    let of_other_model = best.of_other_model.into_inner();
+    let of_other_model = of_other_model.map(|name| format!("{name} is left out: its vector comes from another model"));
+    let warnings = Vec::from_iter(walk.warning.take().or(warning).into_iter().chain(waiting).chain(of_other_model));
+    Ok(Nearest { items, warning: (!warnings.is_empty()).then(|| warnings.join("; ")) })
+}
+
+/// Warns of the documents that match the search, but whose texts have no vector yet.
+fn explain_waiting(
+    walk: &SearchScan<'_>,
+    matrix: &EmbeddingMatrix,
+    exclusions: &Exclusions,
+) -> Result<Option<String>, FindError> {
+    let waiting = matrix.waiting(&walk.scope);
+    let current = waiting.iter().filter(|name| !exclusions.superseded.contains(&***name));
+    let mut first = None;
+    let mut count = 0;
+    walk.visit_matching(Box::new(current.map(|name| walk.copy(name))), &mut |(name, _), _| {
+        first.get_or_insert_with(|| name.clone());
+        count += 1;
+        Ok(if count < WAITING_COUNTED_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+    })?;
+    let Some(first) = first else { return Ok(None) };
+    let lack = match count {
+        1 => format!("the text of {first} has no vector yet"),
+        WAITING_COUNTED_MAX => format!("at least {count} texts have no vector yet, such as {first}"),
+        _ => format!("{count} texts have no vector yet, such as {first}"),
+    };
+    Ok(Some(format!("the result may be incomplete, because {lack}")))
 }
 
 /// Warns of documents that cannot be compared. Fails if the vector of the query seems to come from another model.
@@ -158,6 +188,8 @@ struct TopResults<'a> {
     limit: usize,
     /// Sorted by descending score, and then by name.
     items: RefCell<Vec<(f64, CandidateDocument)>>,
+    /// The first candidate whose vector another model has computed.
+    of_other_model: OnceCell<Arc<str>>,
 }
 
 impl TopResults<'_> {
@@ -191,7 +223,11 @@ impl TopResults<'_> {
 
     /// Reads the embeddings from the copy, because the document may have changed after the update of the matrix.
     fn offer(&self, copy: &CandidateDocument, reader: &FieldReader<'_>) {
-        if self.exclusions.excludes(&copy.0, self.field, reader) {
+        if self.exclusions.superseded.contains(&*copy.0) {
+            return;
+        }
+        if self.exclusions.has_other_model(self.field, reader) {
+            self.of_other_model.get_or_init(|| copy.0.clone());
             return;
         }
         let units = reader.field(self.field).and_then(|value| UnitVector::all_of(&value).ok()).unwrap_or_default();

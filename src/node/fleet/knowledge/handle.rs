@@ -17,12 +17,13 @@ use serde_json::Value as Json;
 use super::state::{KnowledgeState, SharedKnowledge, with_state};
 use super::statement::{origins, read};
 use super::upkeep::check;
-use super::vectors::{ModelEmbedding, try_embed};
+use super::vectors::try_embed;
 use crate::Error;
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
 use crate::data::find::embedder::{Embedder, EmbeddingsEndpoint};
+use crate::data::find::texts::ModelEmbedding;
 use crate::data::find::{FindError, Nearest, find_nearest};
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 use crate::fleet::messages::{Messages, Sent, knowledge_message};

@@ -17,8 +17,9 @@ use super::handle::{Knowledge, KnowledgeError};
 use super::state::{KnowledgeState, with_state};
 use super::statement::read;
 use super::upkeep::check;
-use super::vectors::{ModelEmbedding, try_embed};
+use super::vectors::try_embed;
 use crate::Error;
+use crate::data::find::texts::ModelEmbedding;
 
 /// A page ends when it has this many bytes of texts.
 const PAGE_BYTES_MAX: usize = 8 << 20;
@@ -39,6 +40,8 @@ impl Knowledge {
         let vector = try_embed(self, &text).await;
         Ok(self
             .read(move |knowledge, state| {
+                let is_wanted = |it: &Statement| is_selected(knowledge, state, &filter, it);
+                let warning = missing_vectors(knowledge, state, &text, vector.as_ref(), is_wanted);
                 let after = filter.after.as_deref().unwrap_or_default();
                 // The cursor of a ranking is a position. An id would be lost if its statement were deleted.
                 let start = after.parse::<usize>().unwrap_or_default();
@@ -53,7 +56,7 @@ impl Knowledge {
                     if items.len() == limit || bytes > PAGE_BYTES_MAX {
                         let next = last
                             .map(|it| if text.is_empty() { it.id.clone() } else { (start + items.len()).to_string() });
-                        return KnowledgeListing { items, next };
+                        return KnowledgeListing { items, next, warning };
                     }
                     let mut item = shown(knowledge, state, &filter, statement);
                     item.extend(cosine.map(|cosine| ("score".to_owned(), json!(cosine))));
@@ -61,7 +64,7 @@ impl Knowledge {
                     last = Some(statement);
                     bytes += statement.content.len();
                 }
-                KnowledgeListing { items, next: None }
+                KnowledgeListing { items, next: None, warning }
             })
             .await?)
     }
@@ -75,12 +78,14 @@ impl Knowledge {
                 check(&self.clone().within(None), name).await;
             }
         }
-        let vector = try_embed(self, question.text.as_deref().unwrap_or_default()).await;
+        let text = question.text.as_deref().unwrap_or_default().trim().to_owned();
+        let vector = try_embed(self, &text).await;
         self.read(move |knowledge, state| {
             let is_wanted =
                 |it: &Statement| it.document.starts_with(&prefix) && state.is_current_for(knowledge, it.name());
+            let warning = missing_vectors(knowledge, state, &text, vector.as_ref(), is_wanted);
             let similar = near(state, vector, is_wanted).into_iter().filter_map(|(_, it)| it.entity.clone()).collect();
-            let mut review = MemoryReview { similar, ..MemoryReview::default() };
+            let mut review = MemoryReview { similar, warning, ..MemoryReview::default() };
             let names: Vec<&String> = match question.check.is_empty() {
                 true => state.conflicts.by_statement.keys().collect(),
                 false => question.check.iter().collect(),
@@ -190,6 +195,28 @@ fn near(
     let mut best: Vec<_> = all.take(NEAR_MAX).collect();
     best.sort_by(|a, b| b.0.total_cmp(&a.0));
     best
+}
+
+/// The warning for a search for `text` that cannot compare the meaning of all wanted statements.
+fn missing_vectors(
+    knowledge: &Knowledge,
+    state: &KnowledgeState,
+    text: &str,
+    vector: Option<&ModelEmbedding>,
+    is_wanted: impl Fn(&Statement) -> bool,
+) -> Option<String> {
+    if text.is_empty() || knowledge.shared.embedder.is_none() {
+        return None;
+    }
+    if vector.is_none() {
+        return Some("the embeddings endpoint gave no vector for this search, so it compared only words".to_owned());
+    }
+    let lacking = state.without_vector.iter().filter_map(|name| state.statement(name));
+    match lacking.filter(|it| is_wanted(it)).count() {
+        0 => None,
+        1 => Some("1 statement has no vector yet, so this search compared only its words".to_owned()),
+        count => Some(format!("{count} statements have no vector yet, so this search compared only their words")),
+    }
 }
 
 fn shown(

@@ -22,8 +22,9 @@ use parking_lot::Mutex;
 use super::Knowledge;
 use super::schedule::{AsyncDelayQueue, RETRY, stagger_delay};
 use super::statement::{StatementOrigin, origins, read, to_index_item};
-use super::vectors::{self, ModelEmbedding};
+use super::vectors;
 use crate::data::find::embedder::{Embedder, EmbeddingsEndpoint};
+use crate::data::find::texts::ModelEmbedding;
 use crate::runtime::supervisor::run_blocking;
 use crate::runtime::watchers::RingFollower;
 
@@ -79,6 +80,8 @@ pub(super) struct KnowledgeState {
     pub statements: BTreeMap<String, (Statement, StatementOrigin, TermFrequencies)>,
     pub conflicts: KnowledgeConflicts,
     pub index: SimilarityIndex,
+    /// The statements that have no vector of this node's model. Empty if the node has no endpoint.
+    pub without_vector: BTreeSet<String>,
     bytes: usize,
     /// The position in the ring of changes. `None` until all documents were read.
     position: Option<u64>,
@@ -227,7 +230,7 @@ impl KnowledgeState {
         let owner = vectors::observation_of(knowledge, name).and_then(|owner| self.statements.get(&owner).cloned());
         if let Some((statement, origin, _)) = owner {
             let vector = vectors::of_observation(knowledge, &statement);
-            self.put(statement, origin, vector, due);
+            self.put(knowledge, statement, origin, vector, due);
         }
     }
 
@@ -242,13 +245,13 @@ impl KnowledgeState {
             gone.remove(statement.name());
             if statement.entity.is_none() {
                 let vector = ModelEmbedding::of(&fields, &statement.content);
-                self.put(statement, origin, vector, due);
+                self.put(knowledge, statement, origin, vector, due);
             } else if self.statement(statement.name()) != Some(&statement) {
                 let vector = vectors::of_observation(knowledge, &statement);
                 if vector.is_none() || self.position.is_none() && vectors::needs_embedding(knowledge, vector.as_ref()) {
                     vectors::queue_embedding(knowledge, statement.name(), Some(origin));
                 }
-                self.put(statement, origin, vector, due);
+                self.put(knowledge, statement, origin, vector, due);
             }
         }
         for name in gone {
@@ -259,17 +262,22 @@ impl KnowledgeState {
 
     fn put(
         &mut self,
+        knowledge: &Knowledge,
         statement: Statement,
         origin: StatementOrigin,
         vector: Option<ModelEmbedding>,
         due: &mut BTreeSet<String>,
     ) {
+        let lacks_vector = knowledge.shared.embedder.is_some() && vectors::needs_embedding(knowledge, vector.as_ref());
         let item = to_index_item(&statement, origin.0, vector);
         if self.index.get(&item.id) == Some(&item) && self.statement(&item.id) == Some(&statement) {
             return;
         }
         self.remove(&item.id);
         due.insert(item.id.clone());
+        if lacks_vector {
+            self.without_vector.insert(item.id.clone());
+        }
         let words = TermFrequencies::of_statement(&statement);
         self.statements.insert(item.id.clone(), (statement, origin, words));
         let bytes = bytes_of(&item);
@@ -280,6 +288,7 @@ impl KnowledgeState {
 
     fn remove(&mut self, name: &str) {
         self.statements.remove(name);
+        self.without_vector.remove(name);
         self.bytes -= self.index.remove(name).as_ref().map_or(0, bytes_of);
     }
 }

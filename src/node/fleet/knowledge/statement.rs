@@ -11,9 +11,9 @@ use folkmoot_core::document::{Address, CellKey};
 use folkmoot_fleet::knowledge::Item;
 use folkmoot_fleet::knowledge::statement::{COLLECTION, compared_text};
 
-use super::vectors::ModelEmbedding;
 use crate::ResolvedDocument;
 use crate::data::DataNode;
+use crate::data::find::texts::ModelEmbedding;
 
 /// The default memory of agents. Its observations are also compared with the items of the type `fact`.
 pub const MEMORY_DEFAULT: &str = "memory";

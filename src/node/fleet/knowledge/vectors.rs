@@ -9,55 +9,27 @@ use std::time::Duration;
 
 use folkmoot_core::conflict::knowledge::Statement;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::schema::EMBEDDING_FIELDS;
-use folkmoot_core::document::{Address, Edit, collections};
+use folkmoot_core::document::field_path::FieldPath;
+use folkmoot_core::document::{Address, Edit};
 use folkmoot_core::engine::schemas::COLLECTION as SCHEMAS;
 use folkmoot_fleet::knowledge::conflicts::KnowledgeView;
 use folkmoot_fleet::knowledge::schedule::STAGGER_DELAY;
-use folkmoot_fleet::knowledge::statement::{COLLECTION, OWNER, hash, vector_document_of};
-use folkmoot_fleet::vector::{Embedding, UnitVector};
-use serde::Deserialize;
-use serde_json::{Map, Value as Json, json};
+use folkmoot_fleet::knowledge::statement::{COLLECTION, OWNER, vector_document_of};
+use folkmoot_fleet::vector::Embedding;
+use serde_json::json;
 
 use super::Knowledge;
 use super::schedule::{COLLECT_EVERY, stagger_delay, until_ready};
 use super::state::with_state;
 use super::statement::{StatementOrigin, origins, read};
-use crate::data::find::embedder::{BATCH_LEN, Embedder};
+use crate::data::find::embedder::{BATCH_LEN, EmbedError, Embedder};
+use crate::data::find::texts::{ModelEmbedding, text_at, text_field};
 use crate::data::write::{DocumentWrite, Durability, Missing};
+use crate::runtime::retry::{PAUSE_MAX, PAUSE_MIN};
 use crate::runtime::supervisor::run_blocking;
 
-/// A text that a working endpoint has refused is sent again after this time.
+/// A text that a working endpoint has refused is sent again after at most this time.
 const REFUSED_RETRY: Duration = Duration::from_secs(600);
-
-/// The embedding of a text, and the model that computed it.
-#[derive(Debug)]
-pub(super) struct ModelEmbedding {
-    pub embedding: Embedding,
-    /// `None` if a client has computed the vector.
-    pub model: Option<String>,
-}
-
-impl ModelEmbedding {
-    /// `None` if the document has no valid vector, or if a node computed it for an earlier text.
-    pub fn of(fields: &Map<String, Json>, text: &str) -> Option<Self> {
-        let [embedding, model, hashes] = EMBEDDING_FIELDS.map(|name| fields.get(name).unwrap_or(&Json::Null));
-        let model = match hashes.as_str().and_then(|both| both.strip_prefix(&short_hash(embedding))) {
-            Some(of_text) if of_text != short_hash(&json!(text)) => return None,
-            Some(_) => model.as_str().map(str::to_owned),
-            None => None,
-        };
-        // A client can store a list of vectors. The first one stands for the list.
-        let embedding = Embedding::deserialize(embedding).or_else(|_| Embedding::deserialize(&embedding[0])).ok()?;
-        UnitVector::of(&embedding).is_ok().then_some(Self { embedding, model })
-    }
-
-    pub fn fields(&self, text: &str) -> Vec<(String, Json)> {
-        let hashes = short_hash(&json!(self.embedding)) + &short_hash(&json!(text));
-        let values = [json!(self.embedding), json!(self.model), json!(hashes)];
-        EMBEDDING_FIELDS.map(str::to_owned).into_iter().zip(values).collect()
-    }
-}
 
 /// The vector of a text, if the node has an endpoint that answers soon.
 pub(super) async fn try_embed(knowledge: &Knowledge, text: &str) -> Option<ModelEmbedding> {
@@ -97,14 +69,15 @@ pub(super) async fn embed_missing(knowledge: &Knowledge) {
     tokio::join!(follow_documents(knowledge), embed_when_due(knowledge, embedder), embedder.monitor());
 }
 
-/// The field with the text, for each collection whose documents get vectors.
+/// The path of the text, for each collection whose documents get vectors.
 fn text_fields(knowledge: &Knowledge) -> BTreeMap<String, String> {
     let replica = knowledge.node.inner.replica.read();
-    let declared = replica.state().visible_in(SCHEMAS).filter_map(|(name, _)| {
-        let (_, collection) = name.split_once('/').filter(|(_, it)| collections::find(it).is_none())?;
-        Some((collection.to_owned(), replica.schemas().of(collection).0.embed.clone()?))
-    });
-    declared.chain([(COLLECTION.to_owned(), "content".to_owned())]).collect()
+    let declared = replica.state().visible_in(SCHEMAS).filter_map(|(name, _)| Some(name.split_once('/')?.1.to_owned()));
+    let with_field = |collection: String| {
+        let field = text_field(&collection, replica.schemas().of(&collection).0)?.to_owned();
+        Some((collection, field))
+    };
+    declared.chain([COLLECTION.to_owned()]).filter_map(with_field).collect()
 }
 
 async fn follow_documents(knowledge: &Knowledge) {
@@ -149,14 +122,18 @@ fn inspect(knowledge: &Knowledge, name: &str, fields: &BTreeMap<String, String>,
         && let Some((_, vector)) = text_and_vector(knowledge, name, field)
         && (vector.is_none() || is_start && needs_embedding(knowledge, vector.as_ref()))
     {
-        queue_embedding(knowledge, name, origins(&knowledge.node, name, field).into_values().max());
+        let path = FieldPath::of_schema(field);
+        let written = [field.as_str()].into_iter().chain(path.field());
+        let origin = written.flat_map(|field| origins(&knowledge.node, name, field).into_values()).max();
+        queue_embedding(knowledge, name, origin);
     }
 }
 
 fn text_and_vector(knowledge: &Knowledge, name: &str, field: &str) -> Option<(String, Option<ModelEmbedding>)> {
     let fields = read(&knowledge.node, name)?.view.fields;
-    let text = fields.get(field)?.as_str().filter(|text| !text.trim().is_empty())?;
-    Some((text.to_owned(), ModelEmbedding::of(&fields, text)))
+    let text = text_at(&(name, &fields), field)?;
+    let vector = ModelEmbedding::of(&fields, &text);
+    Some((text, vector))
 }
 
 /// A text whose embedding must still be computed, with the name of the document or the observation that it belongs to.
@@ -189,33 +166,66 @@ async fn jobs_of(knowledge: &Knowledge, names: Vec<String>) -> Vec<EmbeddingJob>
 
 async fn embed_when_due(knowledge: &Knowledge, embedder: &Embedder) {
     let schedule = &knowledge.shared.vectors;
+    let mut batch_len = BATCH_LEN;
+    let mut refusals = Refusals::default();
     loop {
-        let names = schedule.next_due(BATCH_LEN).await;
-        embedder.until_working().await;
+        let names = schedule.next_due(batch_len).await;
         until_ready(&knowledge.node).await;
-        let jobs = jobs_of(knowledge, names).await;
-        if jobs.is_empty() || embed(knowledge, embedder, &jobs).await {
+        let turn = embedder.next_turn().await;
+        let jobs = jobs_of(knowledge, names.clone()).await;
+        refusals.forget(names.iter().filter(|name| jobs.iter().all(|job| job.name != **name)));
+        if jobs.is_empty() {
             continue;
         }
-        // One text that the endpoint refuses must not hold up the others.
-        let mut works = embedder.probe().await;
-        for job in &jobs {
-            if works && embed(knowledge, embedder, std::slice::from_ref(job)).await {
-                continue;
+        let texts: Vec<&str> = jobs.iter().map(|job| job.text.as_str()).collect();
+        let outcome = embedder.embed_batch(&texts).await;
+        drop(turn);
+        match outcome {
+            Ok(embeddings) => {
+                refusals.forget(&names);
+                batch_len = BATCH_LEN.min(2 * batch_len);
+                store(knowledge, embedder, &jobs, embeddings).await;
             }
-            works = works && embedder.probe().await;
-            if works {
-                tracing::warn!(name = job.name, "the embeddings endpoint refuses this text, so it has no vector");
+            Err(failure) if failure.is_about_texts && jobs.len() == 1 => {
+                schedule.add(&jobs[0].name, refusals.next_pause(&jobs[0].name, &failure.error));
             }
-            schedule.add(&job.name, if works { REFUSED_RETRY } else { Duration::ZERO });
+            // A smaller batch can fit a limit of tokens, or the time of a slow server. It also singles out a text that
+            // the endpoint refuses. These texts go to the end of the queue, so that none can hold up the others.
+            Err(_) => {
+                batch_len = jobs.len().div_ceil(2);
+                for job in &jobs {
+                    schedule.add(&job.name, Duration::ZERO);
+                }
+            }
         }
     }
 }
 
-/// Returns false if the endpoint failed.
-async fn embed(knowledge: &Knowledge, embedder: &Embedder, jobs: &[EmbeddingJob]) -> bool {
-    let texts: Vec<&str> = jobs.iter().map(|job| job.text.as_str()).collect();
-    let Ok(embeddings) = embedder.embed(&texts).await else { return false };
+/// The last pause of each text that has failed while the endpoint accepted other texts.
+#[derive(Default)]
+struct Refusals(BTreeMap<String, Duration>);
+
+impl Refusals {
+    /// The first pauses are short, because the endpoint may have recovered just after it failed for this text.
+    fn next_pause(&mut self, name: &str, error: &EmbedError) -> Duration {
+        let last = self.0.get(name).copied().unwrap_or(PAUSE_MIN);
+        let pause = REFUSED_RETRY.min(2 * last);
+        if last <= PAUSE_MAX && pause > PAUSE_MAX {
+            tracing::warn!(name, %error, "the embeddings endpoint refuses this text, so it has no vector");
+        }
+        self.0.insert(name.to_owned(), pause);
+        pause
+    }
+
+    fn forget<'a>(&mut self, names: impl IntoIterator<Item = &'a String>) {
+        for name in names {
+            self.0.remove(name);
+        }
+    }
+}
+
+async fn store(knowledge: &Knowledge, embedder: &Embedder, jobs: &[EmbeddingJob], embeddings: Vec<Embedding>) {
+    until_ready(&knowledge.node).await;
     // During the request, somebody may have changed a text, or stored a vector.
     let names = jobs.iter().map(|job| job.name.clone()).collect();
     let remaining = jobs_of(knowledge, names).await;
@@ -229,7 +239,6 @@ async fn embed(knowledge: &Knowledge, embedder: &Embedder, jobs: &[EmbeddingJob]
             knowledge.shared.vectors.add(&job.name, REFUSED_RETRY);
         }
     }
-    true
 }
 
 fn write_vector(
@@ -241,8 +250,4 @@ fn write_vector(
     let (document, missing) =
         if *is_observation { (vector_document_of(name), Missing::Create) } else { (name.clone(), Missing::Refuse) };
     Some(DocumentWrite { missing, ..DocumentWrite::edit(Address::parse(&document).ok()?, edits) })
-}
-
-fn short_hash(value: &Json) -> String {
-    hash(value)[..12].to_owned()
 }

@@ -4,33 +4,35 @@
 //! The outbox remembers which firing alerts it has queued. So a webhook that was down, or is new, still gets them.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::{AlertNotification, AlertSeverity, AlertState, WebhookStatus};
-use folkmoot_fleet::alerts::Alert;
+use folkmoot_fleet::alerts::{Alert, Condition};
 use parking_lot::Mutex;
 use reqwest::header::AUTHORIZATION;
-use reqwest::{Client, StatusCode, redirect};
+use reqwest::{Client, redirect};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::settings::Webhook;
 use crate::monitoring::Monitor;
+use crate::runtime::retry::{Backoff, Blame, CONNECT_TIMEOUT, Failure, REQUEST_TIMEOUT};
 
 /// A notification has about 1 KB. If the queue is full, a notification is dropped.
 const QUEUE_MAX: usize = 256;
-/// The pauses between these attempts take about four minutes: 0.5 + 1 + … + 32 + 3 × 60 s.
-const ATTEMPTS_MAX: u32 = 11;
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// A notification outlasts an outage of the webhook that is at most this long.
+const OUTAGE_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// A notification that may itself be the cause of the failure holds up the later ones for this long.
+const DOUBT_MAX: Duration = Duration::from_secs(240);
 
 /// The bounded queue of notifications that wait for delivery to the webhook.
 #[derive(Debug, Default)]
 pub(super) struct WebhookQueue {
     queue: Mutex<WebhookQueueState>,
     filled: Notify,
+    /// Ends the pause that a former webhook has caused.
+    replaced: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -50,19 +52,18 @@ struct LastNotification {
     severity: AlertSeverity,
 }
 
-/// A failed attempt to post a notification to the webhook. The cause contains no part of the URL's path or query,
-/// because these can be secret.
-struct DeliveryFailure {
-    cause: String,
-    is_temporary: bool,
-}
-
 impl WebhookQueue {
     /// A new webhook gets the waiting notifications and the firing alerts. So a reload can correct a wrong URL.
+    /// The same holds for a webhook that has failed, because somebody may have repaired it.
     pub fn configure(&self, new: Option<Webhook>) {
-        let WebhookQueueState { webhook, waiting, sending, queued, .. } = &mut *self.queue.lock();
+        let WebhookQueueState { webhook, waiting, sending, queued, status } = &mut *self.queue.lock();
         let receiver = |webhook: &Webhook| (webhook.url.clone(), webhook.authorization.clone());
-        if webhook.as_ref().map(receiver) != new.as_ref().map(receiver) {
+        let is_replaced = webhook.as_ref().map(receiver) != new.as_ref().map(receiver);
+        if is_replaced {
+            self.replaced.notify_waiters();
+        }
+        let has_failed = status.last_error.take_if(|_| is_replaced || sending.is_none()).is_some();
+        if is_replaced || has_failed {
             let waits = |id: &String| sending.as_ref() == Some(id) || waiting.iter().any(|other| other.id == *id);
             queued.retain(|_, queued| waits(&queued.id));
         }
@@ -114,6 +115,12 @@ impl WebhookQueue {
         queue.webhook.is_some().then(|| WebhookStatus { waiting, ..queue.status.clone() })
     }
 
+    /// The condition of the alert for a webhook whose last attempt has failed.
+    pub fn alert_condition(&self) -> Option<Condition> {
+        let cause = self.status()?.last_error?;
+        Some(Condition::new("webhook_failed", format!("this node cannot send its alerts: {cause}")))
+    }
+
     async fn next(&self) -> AlertNotification {
         loop {
             if let Some(notification) = self.take() {
@@ -139,16 +146,28 @@ impl WebhookQueue {
 
     async fn deliver(&self, notification: &AlertNotification) {
         let kind = &notification.alert.kind;
-        let mut pause = PAUSE_MIN;
-        for attempt in 1..=ATTEMPTS_MAX {
+        let mut backoff = Backoff::default();
+        let started = Instant::now();
+        for attempt in 1_u32.. {
+            let replaced = self.replaced.notified();
             let Some(webhook) = self.queue.lock().webhook.clone() else { return };
             let failure = post(webhook, notification).await.err();
             self.queue.lock().status.last_error = failure.as_ref().map(|failure| failure.cause.clone());
-            let Some(DeliveryFailure { cause, is_temporary }) = failure else {
+            let Some(failure) = failure else {
                 self.queue.lock().status.delivered += 1;
                 return;
             };
-            if !is_temporary || attempt == ATTEMPTS_MAX {
+            let cause = failure.cause.as_str();
+            let is_temporary = failure.blame == Blame::Service;
+            if is_temporary {
+                if attempt == 1 {
+                    tracing::warn!(cause, "the webhook did not get the alert {kind}; this node tries again");
+                }
+                // The pause also comes before the next notification, if this one has run out of time.
+                let _ = tokio::time::timeout(backoff.next_pause(failure.retry_after), replaced).await;
+            }
+            let time_max = if failure.may_be_about_request() { DOUBT_MAX } else { OUTAGE_MAX };
+            if !is_temporary || started.elapsed() > time_max {
                 tracing::error!(
                     cause,
                     attempt,
@@ -156,11 +175,6 @@ impl WebhookQueue {
                 );
                 return self.give_up(&notification.id, is_temporary);
             }
-            if attempt == 1 {
-                tracing::warn!(cause, "the webhook did not get the alert {kind}; this node tries again");
-            }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
         }
     }
 }
@@ -199,24 +213,20 @@ pub(crate) async fn deliver_notifications(monitor: Arc<Monitor>) {
     }
 }
 
-async fn post(webhook: Webhook, notification: &AlertNotification) -> Result<(), DeliveryFailure> {
+async fn post(webhook: Webhook, notification: &AlertNotification) -> Result<(), Failure> {
     let has_tls = webhook.url.scheme() == "https";
     // Reading the CAs blocks. Notifications are rare, so the node keeps no client and no connection between them.
     let client = tokio::task::spawn_blocking(move || new_client(has_tls)).await;
-    let client = client.map_err(|error| DeliveryFailure { cause: error.to_string(), is_temporary: true })??;
+    let client = client.map_err(|error| Failure::of_service(error.to_string()))??;
     let mut request = client.post(webhook.url).json(notification);
     if let Some(value) = webhook.authorization {
         request = request.header(AUTHORIZATION, value);
     }
-    let status = request.send().await?.status();
-    if status.is_success() {
+    let response = request.send().await?;
+    if response.status().is_success() {
         return Ok(());
     }
-    let is_busy = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(&status);
-    Err(DeliveryFailure {
-        cause: format!("the webhook answered {status}"),
-        is_temporary: is_busy || status.is_server_error(),
-    })
+    Err(Failure::of_response(&response, format!("the webhook answered {}", response.status())))
 }
 
 /// The client follows no redirect. A redirect could send the notification to another host, or turn it into a `GET`.
@@ -224,17 +234,9 @@ fn new_client(has_tls: bool) -> reqwest::Result<Client> {
     // This fails if the program has already chosen a provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = Client::builder().timeout(REQUEST_TIMEOUT).redirect(redirect::Policy::none());
-    let builder = builder.user_agent("folkmoot-alerts");
+    let builder = builder.connect_timeout(CONNECT_TIMEOUT).user_agent("folkmoot-alerts");
     // Only a client with TLS reads the CAs of the system. A host may have none.
     if has_tls { builder.build() } else { builder.tls_certs_only([]).build() }
-}
-
-impl From<reqwest::Error> for DeliveryFailure {
-    fn from(error: reqwest::Error) -> Self {
-        let error = error.without_url();
-        let causes = std::iter::successors(Some(&error as &dyn Error), |cause| (*cause).source());
-        Self { cause: causes.last().map(ToString::to_string).unwrap_or_default(), is_temporary: true }
-    }
 }
 
 #[cfg(test)]
