@@ -41,6 +41,7 @@ pub mod resolver;
 pub mod selection;
 pub mod services;
 pub mod session;
+pub mod shell;
 pub mod task_state;
 pub mod tasks;
 pub mod time;

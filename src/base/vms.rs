@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
+use crate::shell;
+
 /// Cores and memory, as one value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -97,4 +99,11 @@ pub enum Stray {
     /// Like `unleased`, but another worker has run the VM meanwhile. This copy's memory no longer fits the disk, so it
     /// must end.
     Duplicate,
+}
+
+/// The command with which an operator reports that a VM has ended on a worker.
+pub fn report_stop_command(id: &str, worker: &str, token: Option<u64>) -> String {
+    let mut options = shell::option("--worker", worker);
+    options.extend(token.map(|token| format!(" --token {token}")));
+    format!("folkmoot vm stop {}", shell::operand_with(id, &options))
 }

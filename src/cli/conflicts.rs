@@ -4,6 +4,7 @@ mod values;
 
 use clap::Subcommand;
 use folkmoot_client::{Client, Document, Pages};
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{By, Conflict, ConflictFilter, Criterion, Page, Resolution, Resolved, Undo};
 use folkmoot_core::clock::{Millis, ReplicaId};
 use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
@@ -264,8 +265,9 @@ async fn of_document(client: &Client, name: &str) -> Result<Vec<Conflict>, Error
     }
     if found.is_empty() {
         let message = format!(
-            "{name} has no conflict: `folkmoot conflicts ledger {name}` lists its earlier values, and \
-             `folkmoot conflicts ls --status resolved` what people and the voters have decided"
+            "{name} has no conflict: `folkmoot conflicts ledger {}` lists its earlier values, and \
+             `folkmoot conflicts ls --status resolved` what people and the voters have decided",
+            shell::document(address.as_str())
         );
         return Err(Error::Nothing(message));
     }

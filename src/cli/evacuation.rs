@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_client::{Client, Deadline};
+use folkmoot_contract::base::shell;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{Vm, VmMigration, VmStandby};
 use folkmoot_fleet::vms::Size;
@@ -134,7 +135,7 @@ impl Move {
             }
             let is_late = end.has_passed() || stopped_at.is_some_and(|at| boot_time() > at + ARRIVAL_TIME);
             if is_late && started_at.is_none() {
-                let cause = format!("VM {id} has not arrived on {to}: see `folkmoot vm show {id}`");
+                let cause = format!("VM {id} has not arrived on {to}: see `folkmoot vm show {}`", shell::operand(id));
                 return Err(match end.has_passed() {
                     true => Error::TimedOut(format!("{cause}. Worker {from} stays drained")),
                     false => failure(cause),

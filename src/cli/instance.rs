@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use folkmoot_client::Client;
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{InstanceQuery, InstanceStatus};
 use folkmoot_fleet::services::{BreakerState, CheckOutcome, Instance};
 use folkmoot_terminal::exit::Error;
@@ -64,8 +65,9 @@ pub async fn check_is_only(client: &Client, service: &str, port: u16) -> Result<
     let Some(old) = others.iter().find(|other| Some(&other.instance.node) == node.as_ref()) else { return Ok(()) };
     Err(Error::Usage(format!(
         "this host already has an instance of {service}, at the port {}. Nothing was changed. To add a second one, give \
-         it its own --id. To replace the first, add --id {service}",
-        old.instance.spec.port
+         it its own --id. To replace the first, add {}",
+        old.instance.spec.port,
+        shell::option("--id", service)
     )))
 }
 

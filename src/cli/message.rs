@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use folkmoot_client::{Client, SessionError, SessionOptions};
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{Acknowledgement, InboxItem, InboxMessage, InboxPage, NewMessage};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::messages::{KEPT_MAX, PAGE_MAX, Priority, Recipient, TTL_MS_MAX};
@@ -116,14 +117,17 @@ fn position(text: &str) -> Result<String, String> {
 
 fn receiver(text: &str) -> Result<String, String> {
     match text.strip_prefix("group:") {
-        Some(group) => Err(format!("a group is not a receiver: give your own name, and read with --group {group}")),
+        Some(group) => Err(format!(
+            "a group is not a receiver: give your own name, and read with {}",
+            shell::option("--group", group)
+        )),
         None => Ok(text.to_owned()),
     }
 }
 
 fn group(text: &str) -> Result<String, String> {
     match text.strip_prefix("group:") {
-        Some(group) => Err(format!("leave out `group:`, as in --group {group}")),
+        Some(group) => Err(format!("leave out `group:`, as in {}", shell::option("--group", group))),
         None => Ok(text.to_owned()),
     }
 }
@@ -319,9 +323,9 @@ fn summary(kind: &str, body: &Value) -> Option<String> {
             };
             let document = body["document"].as_str()?;
             let status = word_of(&body["status"]);
-            let id = word_of(&body["id"]);
+            let conflict = shell::operand(&word_of(&body["id"]));
             let overdue = if body["overdue"] == true { ", overdue" } else { "" };
-            Some(format!("{document}: {what} ({status}{overdue}). See `folkmoot conflicts show {id}`"))
+            Some(format!("{document}: {what} ({status}{overdue}). See `folkmoot conflicts show {conflict}`"))
         }
         _ => None,
     }

@@ -5,6 +5,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use folkmoot_client::Client;
 use folkmoot_contract::base::attempts::Attempt;
 use folkmoot_contract::base::partitions::{ConflictWrite, Finding, FindingKind, RerunCause};
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{ClashOutcome, PartitionResolution, PartitionSummary, ResolvedClash};
 use folkmoot_fleet::partitions::{Partition, PartitionConflict};
 use folkmoot_terminal::exit::Error;
@@ -213,8 +214,8 @@ fn finding_lines(partition: &Partition) -> Vec<String> {
         lines.extend(findings.items.iter().map(|it| format!("  {}  {}", word(&it.name), word(&details(it)))));
         let unlisted = findings.count.saturating_sub(findings.items.len() as u64);
         if unlisted > 0 {
-            let id = word(&partition.id);
-            lines.push(format!("  and {unlisted} more: folkmoot partition show {id} --list {}", kind.name()));
+            let list = shell::operand_with(&word(&partition.id), &format!("--list {}", kind.name()));
+            lines.push(format!("  and {unlisted} more: folkmoot partition show {list}"));
         }
     }
     lines
@@ -275,8 +276,8 @@ fn other_changes(partition: &Partition) -> Vec<String> {
     if partition.sides.len() > 1 {
         lines.push(format!(
             "To see all fields in which the sides differed, including those that one side removed, run:\n  folkmoot \
-             partition resolve {} --keep newest --dry-run",
-            word(&partition.id)
+             partition resolve {}",
+            shell::operand_with(&word(&partition.id), "--keep newest --dry-run")
         ));
     }
     lines

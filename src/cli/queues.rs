@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
 use folkmoot_client::{Client, DECISION_TIME, Failover, QueueClient};
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{QueueCancel, QueueCancelled, QueueView, UnfinishedState};
 use folkmoot_fleet::tasks::{QueueChange, TaskState};
 use folkmoot_terminal::exit::Error;
@@ -63,10 +64,11 @@ impl QueueList {
         if self.others.is_empty() || !look_up(nodes, text).await.is_some_and(|queue| has_tasks(&queue)) {
             return Ok(());
         }
-        let escaped = text.replace(',', "\\,");
+        let escaped = escape_commas(text);
         Err(Error::Usage(format!(
-            "`{text}` is a list of queues, but one queue has just that name. For that queue, write '{escaped}'. For \
-             the list, put its names in another order"
+            "`{text}` is a list of queues, but one queue has just that name. For that queue, write {}. For the \
+             list, put its names in another order",
+            shell::quote(&escaped)
         )))
     }
 
@@ -82,6 +84,11 @@ impl QueueList {
     }
 }
 
+/// The text of a [`QueueList`] that names only this queue.
+pub fn escape_commas(queue: &str) -> String {
+    queue.replace(',', "\\,")
+}
+
 pub async fn look_up(nodes: &Failover, queue: &str) -> Option<QueueView> {
     nodes.each(DECISION_TIME, |client: Client| async move { client.queues().get(queue).await }).await.ok()
 }
@@ -91,7 +98,7 @@ pub fn has_tasks(queue: &QueueView) -> bool {
 }
 
 pub fn paused(queue: &str) -> String {
-    let name = if queue.contains(',') { format!("'{}'", queue.replace(',', "\\,")) } else { queue.to_owned() };
+    let name = shell::operand(&escape_commas(queue));
     format!("queue {queue} is paused, and hands out no tasks until `folkmoot queue resume {name}`")
 }
 

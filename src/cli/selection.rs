@@ -10,6 +10,7 @@ use std::str::FromStr;
 
 use folkmoot_contract::Scope;
 use folkmoot_contract::base::pattern::NamePattern;
+use folkmoot_contract::base::shell;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::{AddressError, check_collection, split_name};
 use folkmoot_terminal::exit::Error;
@@ -183,8 +184,9 @@ impl Documents {
             }
             Form::Pattern(pattern) => {
                 return Err(format!(
-                    "a token can have a star only at the end, as in '{}*'. If the id contains a star, write '={self}'",
-                    pattern.start()
+                    "a token can have a star only at the end, as in {}. If the id contains a star, write {}",
+                    quoted(&format!("{}*", pattern.start())),
+                    quoted(&format!("={self}"))
                 ));
             }
             Form::One(address) if address.id().ends_with(['*', '/']) => {
@@ -215,10 +217,7 @@ impl fmt::Display for Documents {
     }
 }
 
-/// Quotes an argument for a shell, if needed.
+/// Quotes an argument for a shell, in a message that may have several lines.
 pub fn quoted(text: &str) -> String {
-    match text.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.:".contains(c)) {
-        true => text.to_owned(),
-        false => format!("'{}'", word(text).replace('\'', r"'\''")),
-    }
+    shell::quote(&word(text)).into_owned()
 }

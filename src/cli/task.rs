@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use folkmoot_client::{Client, Deadline, Problem, ProblemKind, QueueClient};
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{
     AWAIT_ROUND_MS, AwaitedTasks, QueueClaim, QueueClaimRequest, QueueDiscarded, QueueRetried, QueueView, StallReports,
     TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskHold, TaskProgress, TaskResult,
@@ -18,7 +19,7 @@ use jiff::Timestamp;
 use crate::attempt::{self, AttemptArgs};
 use crate::config::host_name;
 use crate::lock::warn_of_writes;
-use crate::queues::{CancelArgs, QueueList};
+use crate::queues::{CancelArgs, QueueList, escape_commas};
 use crate::shared_args::{ClaimArgs, IdempotencyKeyArg, RemoteArgs, describe_id};
 use crate::worker::ResourceArgs;
 use crate::{input, job, queues, shared_args};
@@ -416,7 +417,8 @@ fn outcome(Task { id, state, error, .. }: &Task) -> Result<(), Error> {
         (TaskState::Failed, Some(error)) => format!("has failed: {}", brief(error)),
         _ => format!("is {state}"),
     };
-    Err(Error::TaskFailed(format!("task {id} {end}. `folkmoot task retry {id}` puts it back into its queue")))
+    let task = shell::operand(id);
+    Err(Error::TaskFailed(format!("task {id} {end}. `folkmoot task retry {task}` puts it back into its queue")))
 }
 
 fn cells(task: &Task) -> [String; 7] {
@@ -589,7 +591,8 @@ async fn claim_by_id(client: &Client, id: &str, claim: ClaimArgs, output: Output
     let request = TaskClaimRequest { worker, lease_ms: lease.0, host };
     let claim = client.tasks().claim(id, &request).await.inspect_err(|error| {
         if error.status() == Some(404) && !output.json {
-            output.say(format!("for the next task of a queue, run `folkmoot task claim --queue {id}`"));
+            let from_queue = shell::option("--queue", &escape_commas(id));
+            output.say(format!("for the next task of a queue, run `folkmoot task claim {from_queue}`"));
         }
     })?;
     warn_of_claim(&claim, output);

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use folkmoot_client::Client;
+use folkmoot_contract::base::shell;
+use folkmoot_contract::base::vms::report_stop_command;
 use folkmoot_contract::{Vm, VmDisk, VmFailover, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
 use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_fleet::vms::{FailoverMode, Migration, Stray, VmError, VmSpec};
@@ -305,14 +307,15 @@ async fn await_stop(client: &Client, mut vm: Vm, output: Output) -> Result<Vm, E
         }
         Some((worker, token)) => Err(Error::Failed(format!(
             "the stop is ordered, but VM {id} may still run on {worker}. Make sure that it has ended there. Then run \
-             `folkmoot vm stop {id} --worker {worker} --token {token}`"
+             `{}`",
+            report_stop_command(&id, worker, Some(*token))
         ))),
     }
 }
 
 fn after_stop(Vm { id, keep_stopped, .. }: &Vm) -> String {
     match keep_stopped {
-        true => format!("VM {id} is stopped until `folkmoot vm start {id}`"),
+        true => format!("VM {id} is stopped until `folkmoot vm start {}`", shell::operand(id)),
         false => format!("VM {id} has stopped, and can start again"),
     }
 }

@@ -27,6 +27,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_base::ParseError;
+use folkmoot_base::shell;
 pub use folkmoot_base::workers::{
     Assignment, Candidate, LABELS_MAX, RUNNING_MAX, Resources, SILENT, STATES, Selector, Status, Worker, WorkerSpec,
 };
@@ -115,12 +116,16 @@ pub enum WorkerError {
     #[error("worker `{0}` has left: add it again with `folkmoot worker register`")]
     Gone(String),
     /// Only the host with this name can be undrained.
-    #[error("the host of this worker is drained: run `folkmoot worker drain {0} --undo` first")]
+    #[error(
+        "the host of this worker is drained: run `folkmoot worker drain {undo}` first",
+        undo = shell::operand_with(.0, "--undo")
+    )]
     HostDrained(String),
     /// The worker shares the capacity of this host, which would count twice.
     #[error(
-        "this worker shares the capacity and the labels of its host, so run `folkmoot worker update {0}`. To give it \
-         its own, in addition to those of the host, run `folkmoot worker register`"
+        "this worker shares the capacity and the labels of its host, so run `folkmoot worker update {host}`. To give \
+         it its own, in addition to those of the host, run `folkmoot worker register`",
+        host = shell::operand(.0)
     )]
     SharesHost(String),
     /// The node itself measures the metric with this name.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use folkmoot_contract::base::shell;
 use folkmoot_system::foreign::ForeignProcess;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
@@ -201,12 +202,13 @@ fn read_mark(path: &Path) -> io::Result<(Option<Mark>, bool)> {
 
 /// Refuses the domains that could run without a lease, or with the memory of an earlier run.
 fn check_info(name: &str, info: &str) -> Result<(), Unfit> {
+    let domain = shell::operand(name);
     let refusal = if property(info, "Autostart") != Some("disable") {
-        format!("starts at each boot, even if the VM runs elsewhere: run `virsh autostart --disable {name}`")
+        format!("starts at each boot, even if the VM runs elsewhere: run `virsh autostart --disable {domain}`")
     } else if property(info, "Managed save") == Some("yes") {
         format!(
             "has a managed save, whose memory no longer fits the disk if the VM has run elsewhere since: run `virsh \
-             managedsave-remove {name}`"
+             managedsave-remove {domain}`"
         )
     } else if property(info, "Persistent") != Some("yes") {
         "is transient, so it would vanish at its first stop: add it with `virsh define`".to_owned()

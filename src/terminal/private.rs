@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use folkmoot_contract::base::shell;
 use folkmoot_node::store::permissions::is_mounted_secret;
 use folkmoot_node::{RunError, secret};
 use zeroize::Zeroizing;
@@ -25,7 +26,8 @@ pub fn read(path: &Path, what: &str, revoke: Option<&str>, bytes_max: u64) -> Re
     if mode & if is_credential { 0o037 } else { 0o077 } != 0 && !is_mounted_secret(&file, &metadata) {
         let advice = revoke.map(|revoke| format!(". If someone may have read it, also run `{revoke}`"));
         return Err(RunError::Denied(format!(
-            "the {what} {shown} can be read by others (mode {mode:03o}): run `chmod 600 {shown}`{}",
+            "the {what} {shown} can be read by others (mode {mode:03o}): run `chmod 600 {}`{}",
+            shell::path(path),
             advice.unwrap_or_default()
         )));
     }

@@ -1,6 +1,7 @@
-"""Refuses paths that another user controls. A node has the same rules, and src/node/store/ownership.rs explains them."""
+"""Refuses paths that another user controls. A node has the same rules, which src/node/store/ownership.rs explains."""
 
 import os
+import shlex
 import stat
 from contextlib import suppress
 from pathlib import Path
@@ -20,7 +21,8 @@ def check_path(path: Path) -> Path:
             at, rest, links = at.parent, [*at.readlink().parts, *rest], links + 1
         elif stat.S_ISDIR(file.st_mode):
             if file.st_mode & 0o1002 == 0o002 and not (file.st_uid == 0 and at.is_mount()):
-                raise PermissionError(f"every user can replace the files in {at}: run `chmod o-w {at}`")
+                advice = f"run `chmod o-w {shlex.quote(str(at))}`"
+                raise PermissionError(f"every user can replace the files in {at}: {advice}")
             is_shared |= bool(file.st_mode & 0o022)
     if path.is_symlink() and (file := path.lstat()).st_uid not in (0, os.geteuid()):
         raise _foreign(path, file)

@@ -1,10 +1,11 @@
 //! The `chaos` command: its arguments, its runs, and the files that it writes.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use folkmoot_contract::base::shell;
 use folkmoot_core::clock::Millis;
 use folkmoot_sim::{Plan, Scenario, node_name};
 use folkmoot_terminal::exit::Error;
@@ -193,19 +194,12 @@ fn conclude(args: &ChaosArgs, series: &Series, output: Output) -> Result<(), Err
 impl ChaosArgs {
     /// The command line that repeats one run.
     fn again(&self, seed: u64) -> String {
-        let scenario = self.scenario.as_deref().map(|path| quoted(path.as_os_str())).unwrap_or_default();
+        let scenario = self.scenario.as_deref().map(shell::path).unwrap_or_default();
         let mut words = vec![format!("folkmoot chaos {scenario} --seed {seed}")];
         words.extend((self.store != "sled").then(|| format!("--store {}", self.store)));
         words.extend(self.wait.map(|wait| format!("--wait {wait}")));
         words.extend((!self.command.is_empty()).then(|| "--".to_owned()));
-        words.extend(self.command.iter().map(|word| quoted(word)));
+        words.extend(self.command.iter().map(|word| shell::quote(&word.to_string_lossy()).into_owned()));
         words.join(" ")
     }
-}
-
-/// A word for a shell.
-fn quoted(word: &OsStr) -> String {
-    let word = word.to_string_lossy();
-    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_alphanumeric() || "-_./=:,@+".contains(c));
-    if is_plain { word.into_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }

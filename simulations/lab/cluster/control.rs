@@ -12,6 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use folkmoot_contract::base::shell;
 use folkmoot_system::sockets::SocketName;
 use folkmoot_terminal::exit::Error;
 use futures::future::join_all;
@@ -163,8 +164,8 @@ async fn choose(dir: Option<&Path>) -> Result<Running, Error> {
     match (fitting.len(), dir) {
         (1, _) => Ok(fitting.remove(0)),
         (0, Some(dir)) => {
-            let dir = dir.display();
-            Err(Error::Failed(format!("no cluster runs in {dir}. Start one with `folkmoot cluster --dir {dir}`")))
+            let start = format!("Start one with `folkmoot cluster --dir {}`", shell::path(dir));
+            Err(Error::Failed(format!("no cluster runs in {}. {start}", dir.display())))
         }
         (0, None) => {
             let choice = if others.is_empty() { "" } else { ", or choose one of another login:" };

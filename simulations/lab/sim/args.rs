@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use folkmoot_contract::base::shell;
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_sim::workload::Recording;
 use folkmoot_sim::{HookChoice, RunOptions};
@@ -73,21 +74,14 @@ impl Planted {
 
     /// The command that runs the seed again.
     pub fn replay(&self, scenario: &Path, seed: u64, recorded: &Recorded) -> String {
-        let mut command = format!("folkmoot sim replay {} --seed {seed}", quoted(scenario));
+        let mut command = format!("folkmoot sim replay {} --seed {seed}", shell::path(scenario));
         if let (Some(workers), Some(tasks)) = (&recorded.workers, &recorded.tasks) {
-            command += &format!(" --workers {} --tasks {}", quoted(workers), quoted(tasks));
+            command += &format!(" --workers {} --tasks {}", shell::path(workers), shell::path(tasks));
         }
         command.extend(self.mutant.iter().map(|mutant| format!(" --mutant {}", mutant.name())));
         command.extend(Some(self.rare).filter(|rare| *rare > 0).map(|rare| format!(" --rare {rare}")));
         command
     }
-}
-
-/// A path as a word of a shell command.
-fn quoted(path: &Path) -> String {
-    let text = path.display().to_string();
-    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
-    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 /// A scenario and the seed to run it with.

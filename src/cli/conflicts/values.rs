@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_client::Client;
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{Conflict, Sibling, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::conflict::Class;
@@ -126,8 +127,13 @@ pub(super) fn result(conflict: &Conflict) -> String {
 fn next_step(conflict: &Conflict) -> String {
     let id = word(conflict.id.get(..LISTED_ID_LEN).unwrap_or(&conflict.id));
     match conflict.class == Class::Deletion.name() {
-        true => format!("To bring the document back with the edit, if its name is free: folkmoot conflicts undo {id}"),
-        false => format!("To choose a value: folkmoot conflicts resolve {id} --choose NUMBER"),
+        true => format!(
+            "To bring the document back with the edit, if its name is free: folkmoot conflicts undo {}",
+            shell::operand(&id)
+        ),
+        false => {
+            format!("To choose a value: folkmoot conflicts resolve {}", shell::operand_with(&id, "--choose NUMBER"))
+        }
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_client::{Client, DECISION_TIME, Failover};
 use folkmoot_contract::OutOfReach;
+use folkmoot_contract::base::shell;
 use folkmoot_contract::base::tasks::BACKOFF_MAX;
 use folkmoot_fleet::tasks::{Task, TaskState};
 use folkmoot_terminal::output::{each, many};
@@ -41,7 +42,7 @@ impl Leftovers {
     }
 
     fn note(&mut self, queue: &str, OutOfReach { unfit, delayed, blocked }: OutOfReach) {
-        let list = format!("folkmoot task ls --queue {queue} --state");
+        let list = format!("folkmoot task ls {} --state", shell::option("--queue", queue));
         if blocked > 0 {
             self.notes.push(format!("{} cannot go on: `{list} blocked` says why", many(blocked, "blocked task")));
         }

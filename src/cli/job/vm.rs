@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, Holding, Leased};
+use folkmoot_contract::base::shell;
+use folkmoot_contract::base::vms::report_stop_command;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{Vm, VmHeartbeat, VmStopRequest};
 use folkmoot_core::clock::Millis;
@@ -492,13 +494,17 @@ impl Supervisor<'_> {
             () = self.signalled(signals) => nodes.each(DECISION_TIME, block).await,
         };
         if let Err(error) = answer {
-            self.say(format!("cannot keep VM {id} from other hosts: {}. Run `folkmoot vm stop {id}`", error.cause()));
+            let cause = error.cause();
+            self.say(format!(
+                "cannot keep VM {id} from other hosts: {cause}. Run `folkmoot vm stop {}`",
+                shell::operand(id)
+            ));
         }
         self.say(format!(
             "the command must stay in the foreground until the VM ends, so use --libvirt for a domain of libvirt. Make \
-             sure that VM {id} has ended here. Then run `folkmoot vm stop {id} --worker {worker} --token {}` and \
-             `folkmoot vm start {id}`",
-            holding.token()
+             sure that VM {id} has ended here. Then run `{}` and `folkmoot vm start {}`",
+            report_stop_command(id, worker, Some(holding.token())),
+            shell::operand(id)
         ));
     }
 

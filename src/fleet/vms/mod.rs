@@ -38,6 +38,8 @@ use std::str::FromStr;
 
 pub(crate) use deletion::last_decision;
 pub use failover::{VmRenewer, decision_of_backup, from_backup};
+use folkmoot_base::shell;
+use folkmoot_base::vms::report_stop_command;
 pub use folkmoot_base::vms::{Crashes, FailoverMode, Migration, Size, Stray, VmSpec};
 use folkmoot_core::document::collections::VM_LEASE_ENDED;
 use folkmoot_core::document::{AddressError, Edit};
@@ -218,7 +220,10 @@ pub enum VmError {
     #[error("VM `{0}` does not exist on this node")]
     NotFound(String),
     /// The voters have agreed to the deletion of the VM, but this node still has it.
-    #[error("VM `{0}` has been deleted. If it stays in the list, repeat `folkmoot rm vms/{0}`")]
+    #[error(
+        "VM `{0}` has been deleted. If it stays in the list, repeat `folkmoot rm {vm}`",
+        vm = shell::document(&["vms/", .0].concat())
+    )]
     Deleted(String),
     /// This id is already in use.
     #[error("VM `{0}` already exists")]
@@ -235,8 +240,8 @@ pub enum VmError {
     },
     /// The VM has manual failover, and a worker may still run it.
     #[error(
-        "VM `{id}` has manual failover, and may still run on `{worker}`. If it has ended there, run `folkmoot vm stop \
-         {id} --worker {worker} --token {token}`"
+        "VM `{id}` has manual failover, and may still run on `{worker}`. If it has ended there, run `{report}`",
+        report = report_stop_command(id, worker, Some(*token))
     )]
     Manual {
         /// The name of the VM.
@@ -248,8 +253,8 @@ pub enum VmError {
     },
     /// The VM has manual failover, and only another worker may start it.
     #[error(
-        "VM `{id}` has manual failover, so only `{worker}` may start it. To move it, run `folkmoot vm migrate {id} \
-         --to WORKER`"
+        "VM `{id}` has manual failover, so only `{worker}` may start it. To move it, run `folkmoot vm migrate {vm}`",
+        vm = shell::operand_with(id, "--to WORKER")
     )]
     Pinned {
         /// The name of the VM.
@@ -260,7 +265,8 @@ pub enum VmError {
     /// The VM has manual failover, and its supervisor is not silent yet.
     #[error(
         "the supervisor of VM `{id}` on `{worker}` has answered in the last seconds. If that host is lost, try again \
-         in 15 s. If it runs, stop the VM with `folkmoot vm stop {id}`"
+         in 15 s. If it runs, stop the VM with `folkmoot vm stop {vm}`",
+        vm = shell::operand(id)
     )]
     NotSilent {
         /// The name of the VM.
@@ -325,7 +331,8 @@ pub enum VmError {
     /// The VM may run on a worker, out of the control of any supervisor.
     #[error(
         "VM `{id}` may still run on `{worker}`, where no supervisor controls it. Make sure that it has ended there. \
-         Then run `folkmoot vm stop {id} --worker {worker} --token {token}`"
+         Then run `{report}`",
+        report = report_stop_command(id, worker, Some(*token))
     )]
     Stray {
         /// The name of the VM.
@@ -346,7 +353,7 @@ pub enum VmError {
         token: u64,
     },
     /// An operator has ordered a stop of the VM with this id.
-    #[error("VM `{0}` stays stopped until `folkmoot vm start {0}`")]
+    #[error("VM `{0}` stays stopped until `folkmoot vm start {vm}`", vm = shell::operand(.0))]
     KeptStopped(String),
     /// The worker gets no new work.
     #[error(transparent)]

@@ -10,6 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_base::shell;
+use folkmoot_base::vms::report_stop_command;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
@@ -87,14 +89,16 @@ impl Vm {
             // A report of the stop would now order the VM to stay stopped.
             "wait until its lease has ended".to_owned()
         } else if is_host || self.running_on.contains(worker) {
-            let report = format!("report the stop with `folkmoot vm stop {id} --worker {worker}");
-            match self.running_under.get(worker).copied().or(self.lease_ended.map(|end| end.token)) {
-                Some(token) => format!("{report} --token {token}`"),
+            let token = self.running_under.get(worker).copied().or(self.lease_ended.map(|end| end.token));
+            let report = format!("report the stop with `{}`", report_stop_command(&id, worker, token));
+            let lock = format!("vms/{id}");
+            match token {
+                Some(_) => report,
                 // The grant has not reached the document, or the stop was reported without a quorum.
-                None => format!("{report}`, and the --token that `folkmoot lock show vms/{id}` prints"),
+                None => format!("{report}, and the --token that `folkmoot lock show {}` prints", shell::operand(&lock)),
             }
         } else if self.pinned_to.as_ref() == Some(worker) {
-            format!("run `folkmoot vm migrate {id} --to {worker}`")
+            format!("run `folkmoot vm migrate {}`", shell::operand_with(&id, &shell::option("--to", worker)))
         } else {
             return Ok(());
         };

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use folkmoot_base::shell;
 use folkmoot_core::engine::Replica;
 
 use super::{COLLECTION, Status};
@@ -18,13 +19,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[non_exhaustive]
 pub enum Withheld {
     /// The worker with this name is drained.
-    #[error("worker `{0}` is drained, and gets no new work until `folkmoot worker drain {0} --undo`")]
+    #[error(
+        "worker `{0}` is drained, and gets no new work until `folkmoot worker drain {undo}`",
+        undo = shell::operand_with(.0, "--undo")
+    )]
     Drained(String),
     /// The worker runs on the host with this name, which is drained.
-    #[error("host `{0}` is drained, and its workers get no new work until `folkmoot worker drain {0} --undo`")]
+    #[error(
+        "host `{0}` is drained, and its workers get no new work until `folkmoot worker drain {undo}`",
+        undo = shell::operand_with(.0, "--undo")
+    )]
     HostDrained(String),
     /// The worker with this name has left.
-    #[error("worker `{0}` has left, and gets no new work until `folkmoot worker register {0}`")]
+    #[error(
+        "worker `{0}` has left, and gets no new work until `folkmoot worker register {worker}`",
+        worker = shell::operand(.0)
+    )]
     Gone(String),
     /// Only the node of the worker's host hands out its resources.
     #[error(

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{AWAIT_ROUND_MS, StallReports};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::{self, Blocker, TaskState};
@@ -131,7 +132,8 @@ impl Tasks {
 }
 
 fn advice(Blocker { id, state, .. }: &Blocker) -> String {
-    let retry = format!("Go on with `folkmoot task retry {id}`, or cancel the tasks that wait for it");
+    let retry =
+        format!("Go on with `folkmoot task retry {}`, or cancel the tasks that wait for it", shell::operand(id));
     match state {
         Some(TaskState::Failed) => format!("its prerequisite {id} has failed. {retry}"),
         Some(TaskState::Cancelled) => format!("its prerequisite {id} is cancelled. {retry}"),

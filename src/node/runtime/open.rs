@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
+use folkmoot_contract::base::shell;
 use folkmoot_core::clock::{ClusterId, NodeId, ReplicaId};
 use folkmoot_core::engine::disk::replay::LogReplay;
 use folkmoot_core::engine::disk::salvage::{Salvage, SalvagedRowCounts, StoreLoss};
@@ -89,8 +90,8 @@ fn recovery_advice(data_dir: &Path) -> String {
     format!(
         "To rebuild the store from the cluster, start this node with --join and the join string that `folkmoot invite` \
          prints on another member. If no other member has the data, save what is left with `folkmoot checkpoint rescue \
-         {}/store FILE`. Then start a new cluster with `folkmoot run --data-dir NEW_DIR --restore FILE`",
-        data_dir.display()
+         {} FILE`. Then start a new cluster with `folkmoot run --data-dir NEW_DIR --restore FILE`",
+        shell::path(data_dir.join("store"))
     )
 }
 

@@ -7,6 +7,7 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use folkmoot_contract::base::shell;
 use folkmoot_core::clock::ClusterId;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
@@ -229,7 +230,11 @@ pub enum DataDirError {
         owner: u32,
     },
     /// Other users could replace the directory, or its files.
-    #[error("every user can replace the files in {path}; run `chmod o-w {path}`, or choose another data directory", path = path.display())]
+    #[error(
+        "every user can replace the files in {path}; run `chmod o-w {quoted}`, or choose another data directory",
+        path = path.display(),
+        quoted = shell::path(path)
+    )]
     Replaceable {
         /// The data directory, or one above it.
         path: PathBuf,
@@ -241,7 +246,12 @@ pub enum DataDirError {
         path: PathBuf,
     },
     /// Other users can read a key.
-    #[error("{path} can be read by others (mode {mode:03o}); run `chmod 600 {path}`, and make a new key if someone may have read it", path = path.display())]
+    #[error(
+        "{path} can be read by others (mode {mode:03o}); run `chmod 600 {quoted}`, and make a new key if someone may \
+         have read it",
+        path = path.display(),
+        quoted = shell::path(path)
+    )]
     KeyIsOpen {
         /// The file or directory.
         path: PathBuf,

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
+use folkmoot_contract::base::shell;
 use folkmoot_system::files::{is_in_memory, path_of};
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use rustix::process::{getegid, geteuid};
@@ -22,7 +23,7 @@ pub fn open(path: &Path) -> io::Result<File> {
     if metadata.file_type().is_char_device() || is_read_only(&file) && is_in_volume(&file, &metadata) {
         return Ok(file);
     }
-    let shown = path.display();
+    let quoted = shell::path(path);
     // Outside a shared place such as `/tmp`, an administrator has chosen the owner.
     if !own_users().contains(&metadata.uid()) && ownership::check_path(path).is_err() {
         return Err(denied(format!(
@@ -35,7 +36,7 @@ pub fn open(path: &Path) -> io::Result<File> {
     let forbidden = if is_own_group { ALL_WRITE } else { ALL_WRITE | GROUP_WRITES };
     if metadata.mode() & forbidden != 0 {
         let mode = metadata.mode() & 0o777;
-        return Err(denied(format!("other users can change it (mode {mode:03o}). Run `chmod go-w {shown}`")));
+        return Err(denied(format!("other users can change it (mode {mode:03o}). Run `chmod go-w {quoted}`")));
     }
     Ok(file)
 }
@@ -50,7 +51,7 @@ pub fn check_secret(file: &File, path: &Path) -> io::Result<()> {
         "all users can see its secret (mode {:03o}). Run `chmod o-r {}`, and give it to the user or the \
          group of the node",
         metadata.mode() & 0o777,
-        path.display()
+        shell::path(path)
     )))
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Each operation declares its [`Permission`] beside its route. This module checks it.
 
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{Role, Scope};
 use folkmoot_core::document::Address;
 use folkmoot_core::history::archive::Selection;
@@ -58,7 +59,10 @@ impl Permission {
             // The holder of an admin token can join the cluster as a member. So do not advise such a token.
             let advice = match role {
                 Role::Admin => "Ask an admin to do this".to_owned(),
-                _ => format!("Ask an admin to run `folkmoot token create {} --role {role}`", token.name),
+                _ => format!(
+                    "Ask an admin to run `folkmoot token create {}`",
+                    shell::operand_with(&token.name, &format!("--role {role}"))
+                ),
             };
             let detail = format!(
                 "this needs the role `{role}`, and the token {} has the role `{}`. {advice}",

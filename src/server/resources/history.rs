@@ -1,5 +1,6 @@
 //! `/v1/history`, `/v1/diff`, `/v1/restore` and the parameter `at`: past states of documents.
 
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{
     Diff, Document, Findings, Horizon, Listing, RecentChanges, RestoreReport, RestoreRequest, Role, Time, VersionPage,
 };
@@ -93,7 +94,7 @@ pub(crate) async fn read(req: &ApiRequest, at: &Moment) -> HandlerResult {
     let Some(resolved) = resolved else {
         let mut detail = vec![format!("{address} was not found at {}", coverage.at)];
         detail.extend(coverage.warnings());
-        detail.push(format!("`folkmoot history {address}` lists its versions"));
+        detail.push(format!("`folkmoot history {}` lists its versions", shell::document(address.as_str())));
         return Err(Problem::new(Kind::NotFound, detail.join("; ")).with("coverage", json!(coverage)).seen(clock));
     };
     let collection = Some(address.collection().to_owned());

@@ -1,5 +1,6 @@
 //! The command line.
 
+mod advice;
 mod bulk;
 pub mod bundle;
 pub mod conventions;

@@ -6,5 +6,6 @@ pub mod layers;
 pub mod links;
 pub mod mentions;
 pub mod pages;
+pub mod quoting;
 pub mod skips;
 pub mod systems;

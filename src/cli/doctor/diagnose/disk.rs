@@ -1,5 +1,6 @@
 //! Checks the file system of the data directory, and the place of the checkpoints.
 
+use folkmoot_contract::base::shell;
 use folkmoot_node::FREE_BYTES_MIN;
 
 use super::AS_NODE_USER;
@@ -106,7 +107,11 @@ pub fn checkpoints(settings: &NodeSettings, files: &Files, is_read_only: bool) -
             // The server of a network mount may map the user to the owner.
             if is_remote(&mount.kind) { Level::Warning } else { Level::Failure },
             format!("the owner and the mode of {place} do not let the user {user} write checkpoints"),
-            format!("Run `mkdir -p {place} && chown {user} {place} && chmod u+rwx {place}`"),
+            format!(
+                "Run `mkdir -p {dir} && chown {} {dir} && chmod u+rwx {dir}`",
+                shell::quote(user),
+                dir = shell::path(place)
+            ),
         ),
         _ if settings.checkpoint_every.is_none() => {
             check.warning("the node writes no checkpoints by itself", "Remove the setting checkpoint_every = \"off\"")

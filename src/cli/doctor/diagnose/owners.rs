@@ -1,5 +1,6 @@
 //! Checks the owners and the permissions of files. The owner of the data directory counts as the user of the node.
 
+use folkmoot_contract::base::shell;
 use folkmoot_terminal::output::many;
 
 use super::AS_NODE_USER;
@@ -32,7 +33,7 @@ pub fn diagnose(files: &Files) -> Vec<DoctorFinding> {
     if files.dir.mode & 0o002 != 0 {
         findings.push(CHECK.warning(
             format!("every user can change files in {dir}, so the node refuses it unless it is a mounted volume"),
-            format!("Run `chmod 700 {dir}`"),
+            format!("Run `chmod 700 {}`", shell::path(&files.dir.path)),
         ));
     }
     if findings.is_empty() {
@@ -48,7 +49,10 @@ fn access(files: &Files) -> Option<DoctorFinding> {
     match &files.writable {
         Err(error) if user == owner || user.uid == 0 => Some(CHECK.failure(
             format!("cannot write to {dir}: {error}"),
-            format!("Run `chmod 700 {dir}`. If its file system is read-only, mount it for writing"),
+            format!(
+                "Run `chmod 700 {}`. If its file system is read-only, mount it for writing",
+                shell::path(&files.dir.path)
+            ),
         )),
         Err(_) => {
             Some(CHECK.unknown(format!("{dir} belongs to {}, and you are {}", owner.name, user.name), AS_NODE_USER))
@@ -67,7 +71,7 @@ fn strangers(files: &Files) -> Option<DoctorFinding> {
     let count = many(strange.count() as u64, "file");
     Some(CHECK.failure(
         format!("{dir} belongs to {}, but has {count} of other users, such as {}", owner.name, first.path.display()),
-        format!("Stop the node, and run `chown -R {}: {dir}`", owner.name),
+        format!("Stop the node, and run `chown -R {}: {}`", shell::quote(&owner.name), shell::path(&files.dir.path)),
     ))
 }
 
@@ -79,7 +83,7 @@ fn open_secret(entry: &FileInfo, dir: &FileInfo) -> Option<DoctorFinding> {
     // A symbolic link has all permissions.
     let fix = match entry.mode {
         0o777 => format!("Check if {path} is a symbolic link. The real file needs the mode 600"),
-        _ => format!("Run `chmod 600 {path}`"),
+        _ => format!("Run `chmod 600 {}`", shell::path(&entry.path)),
     };
     (is_secret && entry.mode & 0o077 != 0).then(|| {
         let text = format!("other users can read {path} (mode {:03o}), so the node refuses to start", entry.mode);
@@ -94,7 +98,7 @@ fn unreadable(input: &FileInfo, files: &Files) -> Option<DoctorFinding> {
     (owner.uid != 0 && input.owner != *owner && input.mode & 0o044 == 0).then(|| {
         CHECK.failure(
             format!("the user {} cannot read {path}, which belongs to {}", owner.name, input.owner.name),
-            format!("Run `chown {} {path}`", owner.name),
+            format!("Run `chown {} {}`", shell::quote(&owner.name), shell::path(&input.path)),
         )
     })
 }

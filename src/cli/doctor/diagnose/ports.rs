@@ -1,5 +1,6 @@
 //! Checks the ports of this host, and the connections to other hosts.
 
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{ClusterView, MemberView};
 use folkmoot_node::net::is_exposed;
 use folkmoot_terminal::output::many;
@@ -64,6 +65,7 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<DoctorFinding
         let name = &member.name;
         let peer = peers.iter().flatten().find(|peer| peer.node == member.node);
         let error = peer.and_then(|peer| peer.last_error.as_deref()).unwrap_or("it does not answer");
+        let if_lost = format!("If the host is lost, replace it, or run `folkmoot members rm {}`", shell::operand(name));
         match member.state.as_str() {
             "alive" | "left" | "unlinked" => peer.filter(|peer| peer.lagging).map(|_| {
                 let text = format!("{name} is slow: it lacks {} of this node", many(member.lacks_of_us, "write"));
@@ -76,16 +78,13 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<DoctorFinding
             _ if member.ephemeral => Some(check.ok(format!("the ephemeral member {name} is gone, and will expire"))),
             _ if key.as_ref().is_some_and(|key| key.is_missed_by(&member.node)) => Some(check.warning(
                 format!("cannot reach {name}: it has missed a rotation of the cluster key"),
-                format!("{NEW_JOIN_STRING}. If the host is lost, replace it, or run `folkmoot members rm {name}`"),
+                format!("{NEW_JOIN_STRING}. {if_lost}"),
             )),
             _ if view.members.iter().any(|other| other.name == *name && other.state == "alive") => Some(check.warning(
                 format!("cannot reach the old node of {name}, and a new node has the same name"),
                 "Wait until the new node has replaced the old one. A majority of the voters must run",
             )),
-            _ => Some(check.warning(
-                format!("cannot reach {name}: {error}"),
-                format!("{OPEN_THE_PORT}. If the host is lost, replace it, or run `folkmoot members rm {name}`"),
-            )),
+            _ => Some(check.warning(format!("cannot reach {name}: {error}"), format!("{OPEN_THE_PORT}. {if_lost}"))),
         }
     };
     let mut findings: Vec<DoctorFinding> =

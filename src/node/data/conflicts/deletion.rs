@@ -1,6 +1,7 @@
 //! Undoes the deletion of a document that won over a concurrent edit. It rebuilds the document from the history as it
 //! would be without the deletion, and creates it again.
 
+use folkmoot_contract::base::shell;
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::document::{Address, leftovers};
@@ -82,7 +83,10 @@ impl Conflicts {
 fn refusal(conflict: &Conflict, cause: &str) -> ResolveError {
     let mut edits = Vec::from_iter(conflict.siblings.iter().map(|edit| edit.value.to_string())).join(", ");
     if let Some((end, _)) = edits.char_indices().nth(QUOTED_MAX) {
-        edits.replace_range(end.., &format!("… (`folkmoot conflicts show {}` shows the rest)", conflict.id));
+        edits.replace_range(
+            end..,
+            &format!("… (`folkmoot conflicts show {}` shows the rest)", shell::operand(&conflict.id)),
+        );
     }
     ResolveError::StaysDeleted { document: conflict.document.clone(), cause: cause.to_owned(), edits }
 }

@@ -1,5 +1,6 @@
 //! The errors of resolving, reopening and undoing conflicts.
 
+use folkmoot_contract::base::shell;
 use folkmoot_core::conflict::merge::SIDES_MAX;
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::AddressError;
@@ -15,7 +16,10 @@ pub enum ResolveError {
     #[error("there is no conflict {0}: it may have been resolved, or its documents have changed")]
     NotFound(String),
     /// The conflict has ended.
-    #[error("the conflict {id} is over: {outcome}. `folkmoot get conflicts/{id}` shows the details")]
+    #[error(
+        "the conflict {id} is over: {outcome}. `folkmoot get {record}` shows the details",
+        record = shell::document(&format!("conflicts/{id}"))
+    )]
     Over {
         /// The id of the conflict.
         id: String,
@@ -49,7 +53,10 @@ pub enum ResolveError {
         documents: String,
     },
     /// The conflict is an edit that lost against a deletion. It can only be undone, with all its edits.
-    #[error("{document} is deleted, so there is no value to choose: `folkmoot conflicts undo {id}` brings it back")]
+    #[error(
+        "{document} is deleted, so there is no value to choose: `folkmoot conflicts undo {conflict}` brings it back",
+        conflict = shell::operand(id)
+    )]
     OfDeletion {
         /// The id of the conflict.
         id: String,

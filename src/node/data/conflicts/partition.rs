@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{ClashOutcome, Page, PartitionResolution, ResolvedClash};
 use folkmoot_core::clock::{Dot, HybridTime};
 use folkmoot_core::conflict::Conflict;
@@ -240,7 +241,7 @@ impl Partitions {
                 after: None,
                 cause: Some(format!(
                     "written while a clock was ahead: use `folkmoot conflicts resolve {}`",
-                    reported.id
+                    shell::operand(&reported.id)
                 )),
             })
         };

@@ -1,5 +1,6 @@
 //! The errors of requests that read, compare or restore past states of documents.
 
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{Coverage, Time};
 use folkmoot_core::document::AddressError;
 use folkmoot_core::history::archive::ArchiveError;
@@ -53,8 +54,9 @@ pub enum PastError {
     },
     /// This text is both the name of a document and a prefix.
     #[error(
-        "`{0}` is the name of a document, and also stands for the start of names; nothing was written. Give '={0}' to \
-         restore only this document, or add --force to restore all documents whose names start like this"
+        "`{0}` is the name of a document, and also stands for the start of names; nothing was written. Give {exact} to \
+         restore only this document, or add --force to restore all documents whose names start like this",
+        exact = shell::quote(&["=", .0].concat())
     )]
     Ambiguous(String),
     /// The history does not have the write that names the time.

@@ -111,9 +111,3 @@ pub(super) fn condition(kind: &str, subject: &str, text: String, advice: String)
 pub(super) fn to_timestamp(wall_ms: u64) -> jiff::Timestamp {
     jiff::Timestamp::from_second((wall_ms / 1_000).cast_signed()).unwrap_or_default()
 }
-
-/// Quotes a name for a shell. Clients choose the names, and an operator pastes the advice.
-pub(super) fn shell_quote(name: &str) -> String {
-    let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:@+".contains(c));
-    if is_plain { name.to_owned() } else { format!("'{}'", name.replace('`', "?").replace('\'', r"'\''")) }
-}

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_contract::base::shell;
 use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
@@ -10,7 +11,7 @@ use folkmoot_fleet::alerts::Condition;
 use folkmoot_fleet::runs::{COLLECTION, FIELD, JobRun, RunHistory, RunState};
 use serde::Deserialize;
 
-use super::inspection::{condition, shell_quote, to_timestamp};
+use super::inspection::{condition, to_timestamp};
 use crate::cluster::lock::RawLock;
 use crate::monitoring::Monitor;
 
@@ -108,9 +109,9 @@ fn failed(name: &str, runs: &RunHistory) -> Option<Condition> {
     let text = format!("the run of the job {name} for {period} on {holder} {outcome}");
     let advice = format!(
         "Read the output of the job on {holder}, and remove the cause. Then wait for the next period, or run \
-         `folkmoot lock run {} --once {} --again -- COMMAND`",
-        shell_quote(name),
-        shell_quote(period)
+         `folkmoot lock run {} {} --again -- COMMAND`",
+        shell::quote(name),
+        shell::option("--once", period)
     );
     Some(condition("job_failed", name, text, advice))
 }
@@ -125,7 +126,7 @@ fn missed(name: &str, runs: &RunHistory, now: Now) -> Option<Condition> {
         RunState::Running => format!("The last run has not ended. Check whether it hangs on {holder}"),
         _ => format!(
             "Check the timer of the job on each host. If the job is retired, run `folkmoot rm {}`",
-            shell_quote(&format!("{COLLECTION}/{name}"))
+            shell::document(&format!("{COLLECTION}/{name}"))
         ),
     };
     let intervals = now.wall_ms.saturating_sub(*started_ms) as f64 / every_ms as f64;

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_contract::base::shell;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
 use folkmoot_fleet::partitions::findings::recently_lost_results;
 use folkmoot_fleet::tasks::queue_index::QueueActivity;
 use folkmoot_fleet::tasks::retention::{self, DeletedFailures};
 
-use super::inspection::{condition, shell_quote};
+use super::inspection::condition;
 use crate::fleet::tasks::{RawQueue, Tasks};
 use crate::monitoring::Monitor;
 
@@ -64,7 +65,8 @@ fn unclaimed(QueueActivity { queue, depth, waiting_ms, idle_ms, .. }: &QueueActi
         false => (seconds, "no worker claims them", "Start or undrain a worker for this queue"),
     };
     let text = format!("tasks wait in the queue {queue}, but {cause}");
-    let advice = format!("{advice}. See `folkmoot worker ls` and `folkmoot task ls --queue {}`", shell_quote(queue));
+    let advice =
+        format!("{advice}. See `folkmoot worker ls` and `folkmoot task ls {}`", shell::option("--queue", queue));
     Some(Condition { value: Some(value), ..condition("queue_stuck", queue, text, advice) })
 }
 
@@ -76,8 +78,8 @@ fn blocked_for_good(QueueActivity { queue, stuck, idle_ms, .. }: &QueueActivity)
     let text =
         format!("tasks in the queue {queue} wait for a prerequisite that has failed, is cancelled or is missing");
     let advice = format!(
-        "See `folkmoot task ls --queue {} --state blocked`. Retry or create the prerequisites, or cancel the tasks",
-        shell_quote(queue)
+        "See `folkmoot task ls {} --state blocked`. Retry or create the prerequisites, or cancel the tasks",
+        shell::option("--queue", queue)
     );
     Some(Condition { value: idle_ms.map(|ms| ms as f64 / 1e3), ..condition("queue_stuck", queue, text, advice) })
 }
@@ -123,17 +125,17 @@ struct QueueFailures {
 
 impl QueueFailures {
     fn condition(&self, queue: &str) -> Condition {
-        let name = shell_quote(queue);
+        let in_queue = shell::option("--queue", queue);
         let mut parts = Vec::new();
         let mut total = 0;
-        let mut advice = format!("Run `folkmoot task discard --queue {name}` to end this alert");
+        let mut advice = format!("Run `folkmoot task discard {in_queue}` to end this alert");
         if let Some((count, id)) = &self.kept {
             parts.push(format!("{}, such as {id}", failed_tasks(*count as u64)));
             total += *count as u64;
             advice = format!(
-                "See the errors with `folkmoot task ls --queue {name} --state failed`, and remove their cause. Then \
-                 run `folkmoot task retry --queue {name}`, or give the tasks up with `folkmoot task discard --queue \
-                 {name} --force`"
+                "See the errors with `folkmoot task ls {in_queue} --state failed`, and remove their cause. Then \
+                 run `folkmoot task retry {in_queue}`, or give the tasks up with `folkmoot task discard {in_queue} \
+                 --force`"
             );
         }
         if let Some(DeletedFailures { count, last }) = &self.deleted {

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_contract::base::shell;
+use folkmoot_contract::base::vms::report_stop_command;
 use folkmoot_contract::{AccessToken, TokenState};
 use folkmoot_core::conflict::{Conflict, Status};
 use folkmoot_core::document::Address;
@@ -15,7 +17,7 @@ use folkmoot_fleet::services::{self, Health, Service, ServiceError, read_service
 use folkmoot_fleet::vms::{self, Crashes, ONE_HOST, Power, Stray, Vm};
 use serde_json::json;
 
-use super::inspection::{condition, shell_quote, to_timestamp};
+use super::inspection::{condition, to_timestamp};
 use crate::cluster::access::{AccessTokens, TOKENS_MAX};
 use crate::fleet::vms::Vms;
 use crate::fleet::workers::Workers;
@@ -63,7 +65,8 @@ pub(super) fn inspect_conflicts(monitor: &Monitor) -> Vec<Condition> {
 
 fn critical(Conflict { id, document, rule, .. }: &Conflict) -> Condition {
     let text = format!("{document} breaks the critical rule \"{}\"", rule.as_deref().unwrap_or_default());
-    let advice = format!("See the cause with `folkmoot conflicts show {id}`, and correct the documents");
+    let advice =
+        format!("See the cause with `folkmoot conflicts show {}`, and correct the documents", shell::operand(id));
     condition("conflict_critical", document, text, advice)
 }
 
@@ -161,7 +164,7 @@ fn crashing(id: &str, Crashes { count, worker, cause, gave_up, .. }: &Crashes) -
     let advice = format!(
         "Read the output of the supervisor on {worker}, and remove the cause. Then run `folkmoot vm start {0}`. To \
          leave the VM off, run `folkmoot vm stop {0}`",
-        shell_quote(id)
+        shell::operand(id)
     );
     with_hosts(condition("vm_crashing", id, text, advice), &[worker])
 }
@@ -185,9 +188,8 @@ fn not_started(vm: &Vm) -> Option<Condition> {
         (Some(worker), _) => (
             format!("its failover is manual, and {worker} does not start it"),
             format!(
-                "Start a supervisor on {worker}, or read its output. To move the VM, run `folkmoot vm migrate {} --to \
-                 WORKER`",
-                shell_quote(id)
+                "Start a supervisor on {worker}, or read its output. To move the VM, run `folkmoot vm migrate {}`",
+                shell::operand_with(id, "--to WORKER")
             ),
         ),
         (None, Some(to)) => {
@@ -202,14 +204,13 @@ fn not_started(vm: &Vm) -> Option<Condition> {
             )
         }
     };
-    let advice = format!("{advice}. To leave the VM off, run `folkmoot vm stop {}`", shell_quote(id));
+    let advice = format!("{advice}. To leave the VM off, run `folkmoot vm stop {}`", shell::operand(id));
     let hosts = Vec::from_iter(vm.pinned_to.as_ref().or(last));
     Some(with_hosts(condition("vm_down", id, format!("the VM {id} should run, but {cause}"), advice), &hosts))
 }
 
 fn report_stop(id: &str, worker: &str, token: Option<u64>) -> String {
-    let command =
-        format!("folkmoot vm stop {} --worker {} --token {}", shell_quote(id), shell_quote(worker), token.unwrap_or(0));
+    let command = report_stop_command(id, worker, Some(token.unwrap_or(0)));
     format!("Make sure that the VM has ended on {worker}. Then run `{command}`")
 }
 
@@ -220,7 +221,7 @@ pub(super) fn inspect_services(monitor: &Monitor) -> Option<Vec<Condition>> {
     let unavailable = |address: Address| {
         let (cause, advice) = monitor.node.read_replica(|replica| unavailability_cause(replica, &address, now))?;
         let text = format!("the service {} is unavailable: {cause}", address.id());
-        let advice = format!("{advice}. See `folkmoot service show {}`", shell_quote(address.id()));
+        let advice = format!("{advice}. See `folkmoot service show {}`", shell::operand(address.id()));
         Some(condition("service_unavailable", address.id(), text, advice))
     };
     Some(
@@ -239,7 +240,7 @@ fn without_instance(monitor: &Monitor) -> Vec<Condition> {
     let lost = services.filter(|instances| !instances.iter().any(|it| it.available && it.host.reachable));
     let unavailable = |name: &String| {
         let text = format!("the service {name} is unavailable: no reachable instance passes its check");
-        let advice = format!("Repair an instance, or its host. See `folkmoot service show {name}`");
+        let advice = format!("Repair an instance, or its host. See `folkmoot service show {}`", shell::operand(name));
         condition("service_unavailable", name, text, advice)
     };
     lost.map(|instances| unavailable(&instances[0].instance.service)).take(services::SERVICES_MAX).collect()
@@ -294,7 +295,7 @@ fn unreplaced(mut tokens: Vec<AccessToken>, now_ms: u64) -> Vec<Condition> {
             let advice = format!(
                 "Create a token with the same name and rights, and give it to the client. If nobody needs it, run \
                  `folkmoot token rm {}`",
-                shell_quote(id)
+                shell::operand(id)
             );
             Condition { value: Some(life_ms as f64 / 3.6e6), ..condition("token_expiring", name, text, advice) }
         })

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use folkmoot_contract::CheckpointView;
+use folkmoot_contract::base::shell;
 use folkmoot_core::engine::checkpoint::{Checkpoint, CheckpointChain, CheckpointError, CheckpointHeader};
 
 use super::catalog::{
@@ -231,7 +232,10 @@ impl Source {
             Some(older) => {
                 format!("{reason}. To use an older checkpoint that is intact, name {}", describe_candidate(&older))
             }
-            None => format!("{reason}. `folkmoot checkpoint ls {}` lists the other checkpoints", self.destination),
+            None => format!(
+                "{reason}. `folkmoot checkpoint ls {}` lists the other checkpoints",
+                shell::path(self.destination.to_string())
+            ),
         }))
     }
 

@@ -7,7 +7,7 @@ import { link } from '../route.js';
 import { Action, editHint } from '../parts/action.js';
 import { marked } from '../parts/diff.js';
 import { KnowledgeConflict, isKnowledgeConflict, readers } from '../parts/statements.js';
-import { exactTime, json } from '../parts/text.js';
+import { exactTime, json, operand } from '../parts/text.js';
 import { badge, code, documentLink, html, prose, shown } from '../parts/view.js';
 
 export function Conflict({ id = '' }) {
@@ -50,7 +50,9 @@ function deletion({ id, document, status, why, siblings }) {
   return html`<div class="card">
       <h2>${document} ${badge(status)}</h2>
       <p>${prose(why)}</p>
-      <p>If its name is free, ${code(`folkmoot conflicts undo ${id}`)} brings the document back with the edit.</p>
+      <p>
+        If its name is free, ${code(`folkmoot conflicts undo ${operand(id)}`)} brings the document back with the edit.
+      </p>
     </div>
     <div class="siblings">${siblings.map(({ dot, replica, at, value }) => html`<div class="card" key=${dot}>
       <div class="card-head"><h3>${nameOf(replica)} wrote</h3><span class="muted">${exactTime(at)}</span></div>

@@ -5,7 +5,7 @@ import { nameOf, titleOf } from '../live.js';
 import { link } from '../route.js';
 import { Listing, PagedTable } from '../parts/listing.js';
 import { OUTCOME } from '../parts/outcome.js';
-import { duration, many, names, number, time } from '../parts/text.js';
+import { duration, many, names, number, operand, time } from '../parts/text.js';
 import { badge, Card, code, documentLink, html, shown } from '../parts/view.js';
 import { placeColumn } from './conflicts.js';
 import { attemptList } from './tasks.js';
@@ -112,7 +112,7 @@ function conflictsOf({ id, sides, conflicts, conflict_count: count }) {
     ${count > conflicts.length && html`<p class="note">The report names only ${number(conflicts.length)} of them.</p>`}
     ${sides.length > 1 && html`<p class="muted">
       To see all fields in which the sides differed, including those that one side removed, run
-      ${' '}${code(`folkmoot partition resolve ${id} --keep newest --dry-run`)}.
+      ${' '}${code(`folkmoot partition resolve ${operand(id, '--keep newest --dry-run')}`)}.
     </p>`}
   <//>`;
 }

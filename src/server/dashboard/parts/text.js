@@ -52,3 +52,9 @@ export function bytes(count) {
   const power = Math.min(4, Math.floor(Math.log2(count || 1) / 10));
   return `${Number((count / 1024 ** power).toFixed(1))} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]}`;
 }
+
+/** A positional argument of a command to paste, with the options that follow it. src/base/shell.rs has the rules. */
+export function operand(name, options = '') {
+  const quoted = /^[\w+./:@-]+$/.test(name) ? name : `'${name.replaceAll("'", "'\\''")}'`;
+  return (name.startsWith('-') ? `${options} -- ${quoted}` : `${quoted} ${options}`).trim();
+}

@@ -28,8 +28,12 @@ export const code = (text) => html`<code>${text}</code>`;
 export const brief = (text) => html`<p class="muted brief" title=${text}>${text}</p>`;
 export const empty = (text) => html`<p class="empty">${text}</p>`;
 
-/** Shows a text of the node. The parts between backticks are commands. */
-export const prose = (text) => text.split('`').map((part, index) => (index % 2 ? code(part) : part));
+/** A backtick between the quotes of a command belongs to a name, and does not end the command. */
+const COMMAND = /`(folkmoot (?:'[^']*'|"(?:\\.|[^"\\])*"|[^`'"])*)`/;
+const withCode = (text) => text.split('`').map((part, index) => (index % 2 ? code(part) : part));
+
+/** Shows a text of the node. The parts between backticks are commands or names. */
+export const prose = (text) => text.split(COMMAND).flatMap((part, index) => (index % 2 ? code(part) : withCode(part)));
 export const failure = (error) => error && html`<p class="note bad" role="alert">${prose(error.message)}</p>`;
 
 /** Shows the error of an answer, and its data if there is any. */
