@@ -30,7 +30,7 @@ async fn each_form_gives_the_same_documents_also_as_windows_saves_it() {
         ("indented.json", format!("{:#}\n{:#}", exported[0], exported[1]), &[]),
         ("plain.jsonl", plain.to_owned(), named),
         ("ls.jsonl", listed, named),
-        ("sheet.CSV", "id, name,age,\na,\"Lee, \"\"Ann\"\"\",31,\n,,,\nb,Bö,45,\n".to_owned(), named),
+        ("sheet.CSV", "id, name,age,\na,\"Lee, \"\"Ann\"\"\",31,\n,,,\n  \nb,Bö,45,\n".to_owned(), named),
         ("sheet.tsv", "id\tname\tage\na\t\"Lee, \"\"Ann\"\"\"\t31\nb\tBö\t45".to_owned(), named),
     ] {
         for text in [as_saved_on_windows(&text), text] {
@@ -54,6 +54,14 @@ async fn no_value_is_changed_silently() {
     import(&cluster, "p.csv", "id,price\n1,9.50\n2,007\n", &["--collection", "p", "--numbers", "price"]).await.ok();
     assert_eq!(cluster[0].cli(&["ls", "p", "--sum", "price"]).await.ok(), "16.5\n");
 
+    for cell in ["n/a", "#DIV/0!", "1,234.5"] {
+        let table = format!("id,hours,name\na,1.5,Ann\nb,\"{cell}\",7\nc,2,Cy\n");
+        let said = import(&cluster, "h.csv", table, &["--collection", "h"]).await.stderr;
+        assert!(said.contains(&format!("`hours` stays text, because line 3 has `{cell}`")), "{said}");
+        assert!(!said.contains("`name`"), "{said}");
+        assert_eq!(cluster[0].http.fields("h/b").await["hours"], cell);
+    }
+
     let rounded = import(&cluster, "n", r#"[{"id":"n","n":12345678901234567890123}]"#, &["--collection", "d"]).await;
     assert!(rounded.failed(2).contains("record 1"), "{}", rounded.stderr);
     assert_eq!(cluster[0].http.list("d").await, []);
@@ -75,7 +83,9 @@ async fn another_form_is_refused_once_with_its_cause() {
         ("f.csv", b"id,name\na,Ann\nb,B\xf6\n", named, "UTF-8"),
         ("f.csv", b"id,name\na,\"Ann\nb,Bob\n", named, "line 2 is never closed"),
         ("f.csv", b"id,name,name\na,Ann,Lee\n", named, "two columns"),
-        ("f.csv", b"id,name\na,Ann\nb,Lee,Bob\n", named, "line: 3"),
+        ("f.csv", b"id,name\na,Ann\nb,Lee,Bob\n", named, "line 3 has 3 cells"),
+        ("f.csv", b"id,name\na\n", named, "line 2 has 1 cell"),
+        ("f.csv", b"", named, "is empty"),
     ] {
         let ended = import(&cluster, name, content, flags).await;
         assert!(ended.failed(2).contains(cause) && ended.stderr.lines().count() <= 2, "{cause}: {}", ended.stderr);
