@@ -93,12 +93,7 @@ pub async fn schema(RemoteArgs { api, command }: RemoteArgs<SchemaCommand>, outp
         }
         SchemaCommand::Put { schema: file, force, dry_run: false, .. } => {
             let schema = file.read()?;
-            for name in schema.fields.keys().filter(|name| name.contains(['.', '['])) {
-                output.say(format!(
-                    "warning: `{name}` is declared as one field with this name. To give the keys of a field a type, \
-                     declare the field as a map"
-                ));
-            }
+            warn_of_paths_as_names(&schema, output);
             let definition = schema.to_json();
             let client = api.client()?;
             let receipt = match force {
@@ -117,9 +112,20 @@ pub async fn schema(RemoteArgs { api, command }: RemoteArgs<SchemaCommand>, outp
         }
         SchemaCommand::Put { schema: file, dry_run: true, offline, .. } => {
             let schema = file.read()?;
+            warn_of_paths_as_names(&schema, output);
             output.say(format!("the schema is valid: {}", summary(&schema.to_json())));
             if offline { Ok(()) } else { check_documents(&api.client()?, &file.collection, schema, output).await }
         }
+    }
+}
+
+/// A schema gives types only to whole fields, so their names are no paths.
+fn warn_of_paths_as_names(schema: &Schema, output: Output) {
+    for name in schema.fields.keys().filter(|name| name.contains(['.', '['])) {
+        output.say(format!(
+            "warning: `{name}` is declared as one field with this name. To give the keys of a field a type, \
+                     declare the field as a map"
+        ));
     }
 }
 
@@ -201,16 +207,16 @@ async fn check_change(
 /// Reads the collection page by page, so that the node does no more work at once than for `ls`.
 async fn check_documents(client: &Client, collection: &str, schema: Schema, output: Output) -> Result<(), Error> {
     let effect = check_change(client, collection, &schema, output).await?;
-    let mut unused: Vec<_> = schema.index.iter().map(|name| query::FieldPath::of_schema(name)).collect();
+    let mut unused = paths_in(collection, &schema);
     // The documents do not show a new name or a new default yet.
     let is_new = |name: &str| schema.default_of(name).is_some() || schema.names(name).nth(1).is_some();
-    unused.retain(|path| !path.field().is_some_and(is_new));
+    unused.retain(|(_, path)| !path.field().is_some_and(is_new));
     let trial = SchemaDryRun::new(collection, schema);
     let mut all = 0_u64;
     let mut misfitting = 0_u64;
     let mut check = |document: Document| {
         let name = format!("{collection}/{}", document.id);
-        unused.retain(|path| path.read(&(collection, &*document.id, &document.fields)).is_null());
+        unused.retain(|(_, path)| path.read(&(collection, &*document.id, &document.fields)).is_null());
         let misfits = trial.violations(&name, document.fields);
         all += 1;
         misfitting += u64::from(!misfits.is_empty());
@@ -223,8 +229,8 @@ async fn check_documents(client: &Client, collection: &str, schema: Schema, outp
     while let Some(documents) = pages.next(client, u64::MAX).await? {
         documents.into_iter().try_for_each(&mut check)?;
     }
-    for path in unused.iter().filter(|_| all > 0) {
-        output.say(format!("no document has the indexed field `{path}`. Check its name"));
+    for (what, path) in unused.iter().filter(|_| all > 0) {
+        output.say(format!("no document has the {what} `{path}`. Check its name"));
     }
     if effect.needs_force {
         return Err(Error::Failed(format!(
@@ -242,6 +248,15 @@ async fn check_documents(client: &Client, collection: &str, schema: Schema, outp
     }
     output.say(format!("checked {}: all fit", many(all, "document")));
     Ok(())
+}
+
+/// The paths with which a schema names values of its own collection, each with the words for that value.
+fn paths_in(collection: &str, schema: &Schema) -> Vec<(&'static str, query::FieldPath)> {
+    let indexed = schema.index.iter().map(|text| ("indexed field", text.as_str()));
+    let own_rules = schema.rules.iter().filter(|rule| rule.over.as_ref().is_none_or(|it| it.collection == collection));
+    let of_rules = own_rules.filter_map(|rule| Some(("rule's value", rule.path()?)));
+    let embedded = schema.embed.as_deref().map(|text| ("text to embed", text));
+    indexed.chain(of_rules).chain(embedded).map(|(what, text)| (what, query::FieldPath::of_schema(text))).collect()
 }
 
 fn summary(definition: &Value) -> String {

@@ -67,7 +67,7 @@ pub struct Schema {
     pub index: Vec<String>,
     /// If true, a document is deleted after its time to live.
     pub ttl_delete: bool,
-    /// The field with a text. A node with an embeddings endpoint stores the vector of this text in `embedding`.
+    /// The path of a text. A node with an embeddings endpoint stores the vector of this text in `embedding`.
     pub embed: Option<String>,
     pub(super) defaults: BTreeMap<String, Json>,
     /// The former names of each renamed field, the oldest first. They include its name, if it got an old name back.

@@ -100,16 +100,14 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
     for path in schema.rules.iter().filter_map(Rule::path) {
         FieldPath::parse(path).map_err(|bad| error(line_of(text, path), bad.to_string()))?;
     }
-    if schema
-        .embed
-        .as_deref()
-        .is_some_and(|it| EMBEDDING_FIELDS.contains(&it) || collections::find(collection).is_some())
-    {
+    let embedded = schema.embed.as_deref().map(FieldPath::of_schema);
+    let embedded = embedded.as_ref().and_then(FieldPath::field);
+    if embedded.is_some_and(|it| EMBEDDING_FIELDS.contains(&it) || collections::find(collection).is_some()) {
         let cause = "`embed` must name a field with a text, in a collection of your own";
         return Err(error(line_of(text, "embed"), cause.to_owned()));
     }
     let detector = ConflictDetector::new(&Arc::new(schema.clone()));
-    let embedded = schema.embed.as_deref().filter(|name| schema.current_name(name) != *name);
+    let embedded = embedded.filter(|name| schema.current_name(name) != *name);
     if let Some((place, name)) = detector.rule_with_former_name().or(embedded.map(|name| ("embed", name))) {
         let cause = format!("`{place}` uses the former name `{name}`: write `{}` there", schema.current_name(name));
         return Err(error(line_of(text, place), cause));

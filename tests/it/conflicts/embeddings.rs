@@ -16,7 +16,7 @@ use crate::harness::{Cluster, Http, eventually};
 use crate::server::mcp::agent::{call, entity};
 
 /// The vector of a text is `[100, its length]`. Refuses the text `poison`, and any key but `secret`.
-async fn endpoint(is_up: Arc<AtomicBool>) -> String {
+pub async fn endpoint(is_up: Arc<AtomicBool>) -> String {
     let answer = move |headers: HeaderMap, body: String| async move {
         let request: Value = serde_json::from_str(&body).unwrap();
         let texts = request["input"].as_array().unwrap();
@@ -37,7 +37,7 @@ async fn endpoint(is_up: Arc<AtomicBool>) -> String {
     url
 }
 
-async fn gets_vector(http: &Http, document: &str, text: &str, model: &str) {
+pub async fn gets_vector(http: &Http, document: &str, text: &str, model: &str) {
     let vector = json!(Embedding::pack(&[100.0, text.len() as f32]));
     let has_it = |fields: &Value| fields["embedding"] == vector && fields["embedding_model"] == model;
     eventually("the vector", async || http.fields(document).await, has_it).await;
