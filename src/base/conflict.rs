@@ -27,8 +27,8 @@ pub struct Sibling {
     /// The reason why `base` is missing. Both are missing if the field keeps no base.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_base: Option<NoBase>,
-    /// The access token or the local user that wrote it, such as `token ci.5f2a` or `user ada`. Only the API of
-    /// conflicts has it, and only while the history has the write.
+    /// The access token or the local user that wrote it, such as `token ci.5f2a` or `user ada`. Only the API's read
+    /// of a present document and its conflicts have it, and only while the history has the write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub author: Option<String>,
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use folkmoot_client::Client;
-use folkmoot_contract::AuditQuery;
+use folkmoot_contract::{AuditAuthor, AuditPage, AuditQuery};
 use folkmoot_core::history::audit::RecordLine;
 use folkmoot_core::history::audit::patterns::Patterns;
 use folkmoot_core::history::audit::rollback::Summary;
@@ -16,6 +16,7 @@ use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, many, word};
 use jiff::Timestamp;
+use serde::Serialize;
 
 use crate::selection::Documents;
 use crate::{input, time};
@@ -215,6 +216,24 @@ fn is_selected(record: &RecordLine, selected: Option<&Documents>) -> bool {
     selected.is_none_or(|selected| record.document.as_deref().is_some_and(|name| selected.contains(name)))
 }
 
+/// A record, with what the node says about it.
+#[derive(Serialize)]
+struct Event {
+    #[serde(flatten)]
+    record: RecordLine,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    authors: Vec<AuditAuthor>,
+    #[serde(skip)]
+    text: String,
+}
+
+/// Takes the records out of a page. An older node sends no authors.
+fn take_events(page: &mut AuditPage) -> Vec<Event> {
+    let mut authors = page.authors.drain(..);
+    let told = page.items.drain(..).zip(page.texts.drain(..));
+    told.map(|(record, text)| Event { record, authors: authors.next().unwrap_or_default(), text }).collect()
+}
+
 async fn tail(
     client: &Client,
     asked: AuditQuery,
@@ -228,24 +247,25 @@ async fn tail(
     let mut older = AuditQuery { newest: true, ..asked.clone() };
     while let left @ 1.. = lines.saturating_sub(recent.len() as u64) {
         older.limit = Some(left.min(PAGE));
-        let page = client.audit().list(&older).await?;
-        recent.extend(page.items.into_iter().zip(page.texts).filter(|(record, _)| is_selected(record, selected)));
+        let mut page = client.audit().list(&older).await?;
+        recent.extend(take_events(&mut page).into_iter().filter(|event| is_selected(&event.record, selected)));
         older.after = page.next;
         if older.after.is_none() {
             break;
         }
     }
-    for (record, text) in recent.iter().rev() {
-        show(record, text, output)?;
-        next = next.max(record.index + 1);
+    for event in recent.iter().rev() {
+        show(event, output)?;
+        next = next.max(event.record.index + 1);
     }
     loop {
-        let page = client.audit().list(&AuditQuery { after: Some(next), limit: Some(PAGE), ..asked.clone() }).await?;
-        for (record, text) in page.items.iter().zip(&page.texts) {
-            if is_selected(record, selected) {
-                show(record, text, output)?;
+        let mut page =
+            client.audit().list(&AuditQuery { after: Some(next), limit: Some(PAGE), ..asked.clone() }).await?;
+        for event in take_events(&mut page) {
+            if is_selected(&event.record, selected) {
+                show(&event, output)?;
             }
-            next = record.index + 1;
+            next = event.record.index + 1;
         }
         match page.next {
             Some(later) => next = later,
@@ -264,9 +284,9 @@ async fn print(
     let mut table = Table::new(["INDEX", "TIME", "KIND", "EVENT"]).wrap(&[3]);
     while left > 0 {
         asked.limit = Some(left.min(PAGE));
-        let page = client.audit().list(&asked).await?;
-        for (record, text) in page.items.iter().zip(&page.texts).filter(|(record, _)| is_selected(record, selected)) {
-            output.row(&mut table, record, cells(record, text))?;
+        let mut page = client.audit().list(&asked).await?;
+        for event in take_events(&mut page).iter().filter(|event| is_selected(&event.record, selected)) {
+            output.row(&mut table, event, cells(event))?;
             left -= 1;
         }
         // The node returned the full conflict id. Use it for the next pages, to avoid another search by prefix.
@@ -279,15 +299,15 @@ async fn print(
     output.table(table.if_empty("no records"))
 }
 
-fn cells(record: &RecordLine, text: &str) -> [String; 4] {
+fn cells(Event { record, text, .. }: &Event) -> [String; 4] {
     let RecordLine { index, at_ms, kind, .. } = record;
     let time = format!("{:.0}", Timestamp::from_millisecond(at_ms.cast_signed()).unwrap_or_default());
-    [index.to_string(), time, kind.clone(), text.to_owned()]
+    [index.to_string(), time, kind.clone(), text.clone()]
 }
 
 /// Prints one row of the table. Later rows are unknown, so tabs separate its cells.
-fn show(record: &RecordLine, text: &str, output: Output) -> Result<(), Error> {
-    output.either(record, || cells(record, text).map(|cell| word(&cell).to_string()).join("\t"))
+fn show(event: &Event, output: Output) -> Result<(), Error> {
+    output.either(event, || cells(event).map(|cell| word(&cell).to_string()).join("\t"))
 }
 
 fn show_patterns(patterns: &Patterns, output: Output) -> Result<(), Error> {

@@ -46,6 +46,9 @@ pub struct AuditPage {
     /// A sentence about each of these records, in the same order. The wording may change.
     #[serde(default)]
     pub texts: Vec<String>,
+    /// For each of these records, who has made the writes that it is about, as far as the history still knows them.
+    #[serde(default)]
+    pub authors: Vec<Vec<AuditAuthor>>,
     /// The position of the next page. More pages can follow even if this page is short or empty.
     pub next: Option<u64>,
     /// The conflict's id in full, if the request names a conflict.
@@ -53,6 +56,15 @@ pub struct AuditPage {
     pub conflict: Option<String>,
     /// Records that exist but could not be read.
     pub unreadable: Vec<u64>,
+}
+
+/// Who has made a write that a record is about.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AuditAuthor {
+    /// The id of the node that took the write.
+    pub node: String,
+    /// The access token or the local user, such as `token ci.5f2a` or `user ada`.
+    pub author: String,
 }
 
 /// The result of verifying a chain.

@@ -21,12 +21,15 @@ const SENTENCES = [
   'resolved the conflict of image in apps/web with "web:2.1"',
 ];
 
+/** The name of the local user differs from host to host. */
+const withoutAuthors = (text) => text.replaceAll(/ \(user [^)]*\)/g, '');
+
 await withFleet(3, async ({ nodes, page, proxy, open }) => {
   const [first, second, third] = nodes;
   const run = (...words) => execFileSync(program, [...words, '--api', first.api], { encoding: 'utf8' });
   // The table wraps long sentences.
   const timeline = () => run('timeline').replaceAll(/\s+/g, ' ');
-  const isTold = (text) => until(text, async () => timeline().includes(text));
+  const isTold = (text) => until(text, async () => withoutAuthors(timeline()).includes(text));
   const block = (method, body) => Promise.all([first, second].map((node) => ask(node, method, 'chaos/block', body)));
   const save = (name) => pictures && page.screenshot({ path: `${pictures}/${name}.png`, fullPage: true });
   const { secret } = await fill(nodes);
@@ -58,10 +61,12 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await logIn(page, secret);
   await page.getByText(/Health \d+ of 100/).first().waitFor();
   await open('timeline');
-  for (const sentence of SENTENCES) await page.getByText(sentence).first().waitFor();
+  const table = page.getByRole('group', { name: 'Timeline' });
+  for (const sentence of SENTENCES) {
+    await until(sentence, async () => withoutAuthors(await table.innerText()).includes(sentence));
+  }
   await checkAccess(page);
   await save('timeline');
-  const table = page.getByRole('group', { name: 'Timeline' });
   const tooltips = await table.locator('[title]').evaluateAll((all) => all.map((each) => each.title));
   const shown = [await table.innerText(), ...tooltips].join('\n');
   const rest = OWN_VALUES.reduce((text, value) => text.replaceAll(value, ''), shown);

@@ -428,7 +428,7 @@ impl LocalWrites {
     }
 
     /// Gives the planned ops a timestamp, then applies and sends them as one transaction. Returns the last op's seq.
-    fn commit_as(
+    pub fn commit_as(
         &mut self,
         author: Option<&str>,
         planned: &[(&Address, PlannedOp)],

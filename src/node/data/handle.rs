@@ -27,6 +27,7 @@ use super::find::SharedSearchState;
 use super::idempotency::{IdempotentRequest, KeyBudget, KeyRetention};
 use super::marks::CopyBudget;
 use super::past::History;
+use super::past::SiblingAuthors;
 use super::plan_queues::PlanQueues;
 use super::requester::Requester;
 use super::schemas::Schemas;
@@ -85,6 +86,7 @@ pub(crate) struct DataState {
     pub(super) rules: SharedRules,
     pub(super) copy_budget: CopyBudget,
     pub(super) shared_reads: SharedReads,
+    pub(super) sibling_authors: SiblingAuthors,
     pub(super) routers: Routers,
     /// Workflows get these three from their [`Host`](folkmoot_fleet::Host).
     pub(super) queue_index: Mutex<QueueIndex>,
@@ -126,6 +128,7 @@ impl DataState {
             rules: SharedRules::default(),
             copy_budget: CopyBudget::default(),
             shared_reads: SharedReads::default(),
+            sibling_authors: SiblingAuthors::default(),
             routers: Routers::on_this_runtime(),
             queue_index: Mutex::default(),
             offline: Mutex::default(),

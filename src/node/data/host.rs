@@ -6,11 +6,13 @@ use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, DocumentView, Edit, Write};
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{QuorumRequest, QuorumResult};
 use folkmoot_core::engine::{Now, Replica, write};
+use folkmoot_core::history::authors::has_authors;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::EscrowAccounts;
 use folkmoot_fleet::host::FellBehind;
@@ -60,7 +62,10 @@ impl Host for DataNode {
     async fn propose(&self, name: &str, request: QuorumRequest) -> QuorumResult {
         let takes = matches!(&request, QuorumRequest::Fields(change) if change.take.is_some());
         let reply = match request {
-            QuorumRequest::Fields(_) => self.inner.request_quorum_with_others(name, request).await?,
+            QuorumRequest::Fields(_) => {
+                let author = self.requester.author.clone().filter(|_| has_authors(collection_of(name)));
+                self.inner.request_quorum_with_others(author, name, request).await?
+            }
             _ => self.inner.request_quorum(move |replica, now| replica.propose(name, request, now)).await?,
         };
         if tracing::enabled!(target: LeaseLogRecord::LOG_TARGET, tracing::Level::DEBUG)

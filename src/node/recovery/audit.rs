@@ -1,7 +1,7 @@
 //! Reads, verifies, exports and imports audit logs. Each node keeps its own *audit*: a signed hash chain of records
 //! about events, conflicts and decisions.
 
-use folkmoot_contract::{ParseError, RollbackPoint, Time};
+use folkmoot_contract::{AuditAuthor, ParseError, RollbackPoint, Time};
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::audit::{ChainImportError, Verified};
@@ -65,12 +65,24 @@ impl Audit {
 
     /// A sentence about each record, for a person.
     pub fn describe(&self, records: &[Record]) -> Vec<String> {
-        let name_of = |actor: &str| {
-            let Ok(id) = actor.parse::<NodeId>() else { return actor.to_owned() };
-            let name = self.node.inner.replica.read().members().get(&id).map(|member| member.name.clone());
-            name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.short().to_string())
-        };
-        records.iter().map(|record| describe(record, &name_of)).collect()
+        self.describe_with_authors(records).0
+    }
+
+    /// Like [`Audit::describe`]. Also returns, for each record, who has made the writes that it is about.
+    pub fn describe_with_authors(&self, records: &[Record]) -> (Vec<String>, Vec<Vec<AuditAuthor>>) {
+        let authors = self.node.history().authors_of_records(records);
+        let text =
+            |(record, authors): (&Record, &Vec<AuditAuthor>)| describe(record, &|actor| self.name_of(actor, authors));
+        (records.iter().zip(&authors).map(text).collect(), authors)
+    }
+
+    /// Turns the id of a node into its name, with the authors who have written there. Any other actor stays as it is.
+    fn name_of(&self, actor: &str, authors: &[AuditAuthor]) -> String {
+        let Ok(id) = actor.parse::<NodeId>() else { return actor.to_owned() };
+        let name = self.node.inner.replica.read().members().get(&id).map(|member| member.name.clone());
+        let name = name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.short().to_string());
+        let authors = Vec::from_iter(authors.iter().filter(|it| it.node == actor).map(|it| it.author.as_str()));
+        if authors.is_empty() { name } else { format!("{name} ({})", authors.join(", ")) }
     }
 
     /// Checks an audit against its signed heads. Uses all signed heads that this node knows.

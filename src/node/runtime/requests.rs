@@ -44,9 +44,17 @@ pub(crate) struct PendingQuorumRequests {
 /// What the next step of the replica asks of the voters. They store all of it with one sync.
 #[derive(Debug, Default)]
 struct Gathered {
-    requests: Vec<(String, QuorumRequest, oneshot::Sender<QuorumResult>)>,
+    requests: Vec<GatheredRequest>,
     /// The documents to prepare ahead.
     upcoming: Vec<String>,
+}
+
+#[derive(Debug)]
+struct GatheredRequest {
+    author: Option<Arc<str>>,
+    name: String,
+    request: QuorumRequest,
+    answer: oneshot::Sender<QuorumResult>,
 }
 
 impl Default for PendingQuorumRequests {
@@ -115,18 +123,28 @@ impl Runtime {
 
     /// Like [`Runtime::request_quorum`], but first lets the futures that are ready add their requests. A commit starts
     /// with the first request of a step, so one that comes a moment later would wait for two syncs.
-    pub async fn request_quorum_with_others(&self, name: &str, request: QuorumRequest) -> QuorumResult {
+    pub async fn request_quorum_with_others(
+        &self,
+        author: Option<Arc<str>>,
+        name: &str,
+        request: QuorumRequest,
+    ) -> QuorumResult {
         self.wait_until_may_decide().await?;
         let (answer, outcome) = oneshot::channel();
-        self.quorum_requests.gathered.lock().requests.push((name.to_owned(), request, answer));
+        self.quorum_requests.gathered.lock().requests.push(GatheredRequest {
+            author,
+            name: name.to_owned(),
+            request,
+            answer,
+        });
         tokio::task::yield_now().await;
         let Gathered { mut requests, upcoming } = std::mem::take(&mut *self.quorum_requests.gathered.lock());
         // A caller that has left long ago must not get a lease now.
-        requests.retain(|(.., answer)| !answer.is_closed());
+        requests.retain(|it| !it.answer.is_closed());
         if !requests.is_empty() {
             let ask = |replica: &mut Replica, now| {
-                for (name, request, answer) in requests {
-                    let id = replica.propose(&name, request, now);
+                for GatheredRequest { author, name, request, answer } in requests {
+                    let id = replica.propose_as(author, &name, request, now);
                     self.quorum_requests.waiting.lock().insert(id, answer);
                 }
                 if !upcoming.is_empty() {

@@ -175,9 +175,9 @@ async fn query(req: &ApiRequest) -> Result<Query, Problem> {
 async fn read(req: ApiRequest) -> HandlerResult<AuditPage> {
     let query = query(&req).await?;
     let audit::Page { records, next, unreadable } = req.node.audit().list(req.params.text(&NODE), &query)?;
-    let texts = req.node.audit().describe(&records);
+    let (texts, authors) = req.node.audit().describe_with_authors(&records);
     let items = records.into_iter().map(RecordLine::from).collect();
-    Ok(AuditPage { items, texts, next, conflict: query.conflict, unreadable })
+    Ok(AuditPage { items, texts, authors, next, conflict: query.conflict, unreadable })
 }
 
 async fn verify(req: ApiRequest) -> HandlerResult<AuditReport> {

@@ -213,14 +213,14 @@ fn tell(req: &ApiRequest, resolved: Resolved) -> Raw {
 }
 
 async fn reopen(req: ApiRequest, body: folkmoot_contract::By) -> HandlerResult {
-    let (written, conflict) =
-        req.node.conflicts().reopen(req.name(), by(body.by.as_deref())?, req.durability()).await?;
+    let who = req.caller.actor(by(body.by.as_deref())?);
+    let (written, conflict) = req.node.conflicts().reopen(req.name(), &who, req.durability()).await?;
     Ok(req.written_with(written, |receipt| folkmoot_contract::Reopened { receipt, conflict }))
 }
 
 async fn undo(req: ApiRequest, body: folkmoot_contract::Undo) -> HandlerResult {
-    let who = by(body.by.as_deref())?;
-    Ok(tell(&req, req.node.conflicts().undo(req.name(), body.dot.as_deref(), who, req.durability()).await?))
+    let who = req.caller.actor(by(body.by.as_deref())?);
+    Ok(tell(&req, req.node.conflicts().undo(req.name(), body.dot.as_deref(), &who, req.durability()).await?))
 }
 
 async fn ledger(req: ApiRequest) -> HandlerResult {

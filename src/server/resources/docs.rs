@@ -8,7 +8,7 @@ use axum::response::Response;
 use folkmoot_contract::{Coverage, Document, Durability, Findings, Indexed, Listing, Op, PATCH_OPS_MAX, Role};
 use folkmoot_core::conflict::detector::id_of;
 use folkmoot_core::document::address::{ID_BYTES_MAX, check_collection};
-use folkmoot_core::document::{Address, Indivisible};
+use folkmoot_core::document::{Address, Indivisible, Sibling};
 use folkmoot_node::data::find::Found;
 use folkmoot_node::data::read::{list_as_json, read_for_json};
 use folkmoot_node::data::verbatim::Verbatim;
@@ -162,7 +162,25 @@ async fn read(req: ApiRequest) -> HandlerResult {
         Box::pin(req.node.quorum().read(&address)).await?;
     }
     // Encoding a large document as JSON takes milliseconds, and this request may run on the front thread.
-    read_for_json(req.node.data(), &address, |read, verbatim| answer_read(&req, &address, read, verbatim, conditions))?
+    let answered = read_for_json(req.node.data(), &address, |mut read, verbatim| {
+        let missing = add_authors(&req, &address, &mut read);
+        if missing.is_empty() { Ok(answer_read(&req, &address, read, verbatim, &conditions)) } else { Err(missing) }
+    })?;
+    let missing = match answered {
+        Ok(answer) => return answer,
+        Err(missing) => missing,
+    };
+    Box::pin(req.node.history().search_authors(&address, missing)).await;
+    read_for_json(req.node.data(), &address, |mut read, verbatim| {
+        add_authors(&req, &address, &mut read);
+        answer_read(&req, &address, read, verbatim, &conditions)
+    })?
+}
+
+/// Returns the siblings whose authors must be searched in the history first.
+fn add_authors(req: &ApiRequest, address: &Address, read: &mut Read) -> Vec<Sibling> {
+    let Some(resolved) = read.document.as_mut().filter(|it| !it.view.siblings.is_empty()) else { return Vec::new() };
+    req.node.history().add_remembered_authors(address, &mut resolved.view.siblings)
 }
 
 /// The headers `If-Match` and `If-None-Match`.
@@ -173,7 +191,7 @@ fn answer_read(
     address: &Address,
     read: Read,
     verbatim: &Verbatim,
-    conditions: Conditions,
+    conditions: &Conditions,
 ) -> HandlerResult {
     let (if_match, if_none_match) = conditions;
     let clock = req.clock_with(&read.token);
@@ -187,7 +205,7 @@ fn answer_read(
         return Err(Problem::new(Kind::NotFound, detail).seen(clock));
     };
     let etag = quoted(&resolved.etag);
-    if if_match.is_some_and(|condition| !condition::matches(&condition, &resolved.etag)) {
+    if if_match.as_ref().is_some_and(|condition| !condition::matches(condition, &resolved.etag)) {
         let detail =
             format!("{address} has changed: its tag is {etag}, which If-Match does not contain. Read it again");
         return Err(Problem::new(Kind::PreconditionFailed, detail).with("etag", etag).seen(clock));
@@ -195,7 +213,7 @@ fn answer_read(
     // The tag does not change when a field expires or becomes stale. So never answer 304 if there is such a field.
     let tag_tells_all = resolved.expired.is_empty() && resolved.stale.is_empty();
     let unchanged =
-        tag_tells_all && if_none_match.is_some_and(|condition| condition::matches(&condition, &resolved.etag));
+        tag_tells_all && if_none_match.as_ref().is_some_and(|condition| condition::matches(condition, &resolved.etag));
     let Raw(mut response) = answer_with_json(&clock, |clock| {
         let collection = Some(address.collection().to_owned());
         let clock = Some(clock.to_owned());

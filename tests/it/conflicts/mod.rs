@@ -4,6 +4,7 @@ pub mod advisor_knowledge;
 pub mod deletions;
 pub mod embeddings;
 pub mod knowledge;
+mod missing_vectors;
 pub mod overruled;
 pub mod partition_findings;
 pub mod partition_reports;

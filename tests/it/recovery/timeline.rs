@@ -72,7 +72,7 @@ async fn a_new_schema_is_in_the_timeline() {
     let cluster = Cluster::start(1).await;
     cluster[0].http.ask("PUT", "/v1/schemas/apps", &[], json!({ "fields": {} })).await.ok();
     for line in ["timeline", "timeline --kind policy_changed"] {
-        tells(&cluster[0], line, &["node-0 changed the schema of apps"]).await;
+        tells(&cluster[0], line, &["node-0 (user ", ") changed the schema of apps"]).await;
     }
     run(&cluster[0], "timeline verify").await;
 }

@@ -2,11 +2,12 @@
 //! which says how a conflict was decided or escalated. Each node records a change when it receives the change. The
 //! record names the author, and refers to the state before the change.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::{Map, Value as Json, json};
 
-use super::events::{MANUAL, nodes_of_replicas, text_field, without_empty_fields};
+use super::events::{MANUAL, NODES_MAX, nodes_of_replicas, text_field, without_empty_fields};
 use super::log::abbreviated;
 use super::{Audit, AuditContext};
 use crate::clock::{Dot, HybridTime, NodeId};
@@ -20,9 +21,10 @@ use crate::document::excerpt::{cells_of_register, unit_of_reading};
 use crate::document::expiry::MARK_KEY;
 use crate::document::view::EXISTENCE_KEY;
 use crate::engine::conflicts::escalation::{COLLECTION, ESCALATED};
-use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
+use crate::history::audit::detail::{BEFORE, NODES, STAMPS, STRATEGY, VALUE};
 use crate::history::audit::rollback::MARK_REPLICAS_MAX;
 use crate::history::audit::{Kind, RollbackMark};
+use crate::history::authors::has_authors;
 
 impl Audit {
     /// Records the change if the document is a policy, a schema, a token or a conflict note.
@@ -102,6 +104,7 @@ impl Audit {
         entry.actor = writer_of(name, cx).map_or(entry.actor, |node| node.to_string());
         let detail = json!({
             "definition": definition.map(abbreviated), "hash": hash, "removed": definition.is_none(), BEFORE: before,
+            STAMPS: stamp_of_last_write(name, cx),
         });
         self.record(entry.detail(without_empty_fields(detail)), cx);
     }
@@ -129,19 +132,52 @@ pub(super) fn writer_of(name: &str, cx: &AuditContext<'_>) -> Option<NodeId> {
     newest_of(name, cx).map(|(dot, _)| cx.documents.state.replica_table().id(dot.slot()).node)
 }
 
-/// The node that last wrote the register of a conflict, or deleted its document. A broken rule has no register, so for
-/// that it is the last writer of the document.
-pub(super) fn writer_that_ended(conflict: &Conflict, cx: &AuditContext<'_>) -> Option<NodeId> {
+/// The cells of a conflict's register, and those that say whether its document exists. A broken rule has no register,
+/// so for that it is all cells of the document.
+fn cells_of_conflict<'c>(conflict: &Conflict, cx: &'c AuditContext<'_>) -> Vec<CellRef<'c>> {
     let name = &conflict.document;
+    let Some(document) = cx.documents.state.document(name) else { return Vec::new() };
     let Some(register) = conflict.field.as_deref().filter(|_| !is_knowledge_conflict(name)) else {
-        return writer_of(name, cx);
+        return document.cells().collect();
     };
-    let document = cx.documents.state.document(name)?;
     let paths = cx.documents.schemas.of(collection_of(name)).0.register_names(register);
     let of_register = paths.iter().flat_map(|path| cells_of_register(document, unit_of_reading(document, path)));
     let of_document = [EXISTENCE_KEY, MARK_KEY].into_iter().filter_map(|key| document.cell(key));
-    let (dot, _) = newest_in(of_register.chain(of_document), cx)?;
-    Some(cx.documents.state.replica_table().id(dot.slot()).node)
+    of_register.chain(of_document).collect()
+}
+
+/// The node that last wrote the [cells of a conflict](cells_of_conflict), and the [`STAMPS`] of that write.
+pub(super) fn write_that_ended(conflict: &Conflict, cx: &AuditContext<'_>) -> (Option<NodeId>, Vec<u64>) {
+    let newest = newest_in(cells_of_conflict(conflict, cx).into_iter(), cx);
+    let writer = newest.map(|(dot, _)| cx.documents.state.replica_table().id(dot.slot()).node);
+    (writer, stamps(&conflict.document, newest.map(|(_, at)| at)))
+}
+
+pub(super) fn stamp_of_last_write(name: &str, cx: &AuditContext<'_>) -> Vec<u64> {
+    stamps(name, newest_of(name, cx).map(|(_, at)| at))
+}
+
+/// A sibling has its time only in milliseconds, so the exact stamps come from the document.
+pub(super) fn stamps_of_siblings(conflict: &Conflict, cx: &AuditContext<'_>) -> Vec<u64> {
+    if conflict.siblings.is_empty() {
+        return Vec::new();
+    }
+    let mut found = Vec::new();
+    for entry in cells_of_conflict(conflict, cx).into_iter().flat_map(|cell| cell.entries()) {
+        let dot = || format!("{}:{}", cx.documents.state.replica_table().id(entry.dot.slot()), entry.dot.seq());
+        if conflict.siblings.iter().take(NODES_MAX).any(|it| it.at == entry.at.ms() && it.dot == dot()) {
+            found.push(entry.at);
+        }
+    }
+    stamps(&conflict.document, found)
+}
+
+/// The value for [`STAMPS`]. It is empty if the history names no authors for this document.
+fn stamps(name: &str, writes: impl IntoIterator<Item = HybridTime>) -> Vec<u64> {
+    if !has_authors(collection_of(name)) {
+        return Vec::new();
+    }
+    BTreeSet::from_iter(writes).into_iter().map(|at| at.0).collect()
 }
 
 /// Returns a mark for the state just before the latest transaction that wrote `names[0]`.

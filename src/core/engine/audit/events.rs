@@ -19,7 +19,7 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use super::decisions::{decision_name, decision_of, mark_before, writer_of, writer_that_ended};
+use super::decisions::{decision_name, decision_of, mark_before, stamps_of_siblings, write_that_ended, writer_of};
 use super::log::abbreviated;
 use super::{Audit, AuditContext};
 use crate::clock::NodeId;
@@ -35,7 +35,7 @@ use crate::engine::checkpoint::CheckpointHeader;
 use crate::engine::disk::salvage::{SalvagedRowCounts, StoreLoss};
 use crate::engine::members::member::Member;
 use crate::engine::paxos::Voters;
-use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
+use crate::history::audit::detail::{BEFORE, NODES, STAMPS, STRATEGY, VALUE};
 use crate::history::audit::{AuditEntry, Finding, Kind};
 
 /// The strategy name for a decision by a person.
@@ -47,7 +47,7 @@ const WRITE: &str = "write";
 /// Resolvers that may restore the value that the field had before the concurrent writes.
 const GOING_BACK: [&str; 2] = ["rollback", "discard"];
 /// The maximum number of nodes that one record lists.
-const NODES_MAX: usize = 16;
+pub(super) const NODES_MAX: usize = 16;
 /// A record has the values of a conflict if they are at most this many, of this size each. That adds under 600 bytes.
 const WRITES_MAX: usize = 4;
 const WRITE_BYTES_MAX: usize = 80;
@@ -91,6 +91,7 @@ impl Audit {
             NODES: nodes_of(conflict), "class": conflict.class, "severity": conflict.severity, "status": conflict.status,
             "resolver": conflict.resolver, "policy": conflict.policy, "rule": conflict.rule, "cause": conflict.cause,
             "others": conflict.others.iter().take(NODES_MAX).collect::<Vec<_>>(), "writes": writes_of(conflict),
+            STAMPS: stamps_of_siblings(conflict, cx),
         });
         self.record(
             with_conflict(self.entry(Kind::Detected, cx.now), conflict).detail(without_empty_fields(detail)),
@@ -172,25 +173,25 @@ impl Audit {
             (true, None) => {
                 self.counts.count_resolution(WRITE, "settled");
                 let mut entry = with_conflict(self.entry(Kind::Resolved, cx.now), conflict);
-                entry.actor = writer_that_ended(conflict, cx).map_or(entry.actor, |node| node.to_string());
+                let (writer, stamps) = write_that_ended(conflict, cx);
+                entry.actor = writer.map_or(entry.actor, |node| node.to_string());
                 let field = conflict.field.as_deref().unwrap_or_default();
                 let value = view.and_then(|view| path::get(&view.fields, field)).map(abbreviated);
-                self.record(entry.detail(without_empty_fields(json!({ STRATEGY: WRITE, VALUE: value }))), cx);
+                let detail = json!({ STRATEGY: WRITE, VALUE: value, STAMPS: stamps });
+                self.record(entry.detail(without_empty_fields(detail)), cx);
             }
             (false, Some(decision)) if conflict.value.as_ref() != decision.get("value") => {
                 let mut entry = with_conflict(self.entry(Kind::Overruled, cx.now), conflict);
-                let writer = || writer_that_ended(conflict, cx).map(|node| node.to_string());
+                let (writer, stamps) = write_that_ended(conflict, cx);
                 let by = text_field(&decision, "by").filter(|_| is_explicit_decision(&decision));
-                entry.actor = by.or_else(writer).unwrap_or(entry.actor);
+                entry.actor = by.or_else(|| writer.map(|node| node.to_string())).unwrap_or(entry.actor);
                 let shown = conflict.value.as_ref().map(abbreviated);
                 let value = decision.get("value").map(abbreviated);
                 let before = mark_before(&[&decision_name(&conflict.id), &conflict.document], cx);
                 let before = before.map(|mark| mark.to_value());
                 self.counts.count_resolution(MANUAL, "overruled");
-                self.record(
-                    entry.detail(without_empty_fields(json!({ "shown": shown, VALUE: value, BEFORE: before }))),
-                    cx,
-                );
+                let detail = json!({ "shown": shown, VALUE: value, BEFORE: before, STAMPS: stamps });
+                self.record(entry.detail(without_empty_fields(detail)), cx);
             }
             (false, _) => {}
         }

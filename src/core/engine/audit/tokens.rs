@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value as Json, json};
 
-use super::decisions::writer_of;
+use super::decisions::{stamp_of_last_write, writer_of};
 use super::events::without_empty_fields;
 use super::{Audit, AuditContext};
 use crate::document::collections::TOKENS;
-use crate::history::audit::{AuditEntry, Kind};
+use crate::history::audit::{AuditEntry, Kind, STAMPS};
 
 /// The state of each access token as the audit last recorded it, by the name of the token's document. A comparison with
 /// this state tells which change to record next.
@@ -76,7 +76,10 @@ impl Audit {
     }
 
     /// Without `by`, the actor is the node that wrote the document.
-    fn record_token_change(&mut self, name: &str, by: Option<&str>, detail: Json, cx: &mut AuditContext<'_>) {
+    fn record_token_change(&mut self, name: &str, by: Option<&str>, mut detail: Json, cx: &mut AuditContext<'_>) {
+        if by.is_none() {
+            detail[STAMPS] = json!(stamp_of_last_write(name, cx));
+        }
         let actor = by.map(str::to_owned).or_else(|| writer_of(name, cx).map(|node| node.to_string()));
         let entry = AuditEntry::new(Kind::TokenChanged, actor.as_deref().unwrap_or("unknown"), cx.now.wall_ms);
         self.record(entry.document(name).detail(without_empty_fields(detail)), cx);

@@ -11,6 +11,7 @@ use crate::document::decided::{OWNERS, plan_decided};
 use crate::document::plan::PlannedOp;
 use crate::document::view::exists;
 use crate::engine::paxos::DecidedFields;
+use crate::engine::paxos::lock::RequestId;
 use crate::engine::state::State;
 
 /// The ops that write the missing decided fields. If the document does not exist, there are none: only the register
@@ -25,4 +26,16 @@ pub fn plan_unpublished(name: &str, fields: &DecidedFields, state: &State) -> Ve
     let mut ops = Vec::from_iter(planned);
     ops.extend(owners::plan(document, fields, !ops.is_empty(), state));
     ops
+}
+
+/// True if this request has made the latest decision, and the document has all earlier ones. Only then is everything
+/// that [`plan_unpublished`] writes the work of the request's author.
+pub fn lacks_only_decision_of(request: RequestId, name: &str, fields: &DecidedFields, state: &State) -> bool {
+    let Some(document) = state.document(name) else { return false };
+    let mut earlier = fields.iter().filter(|(field, decided)| *field != OWNERS && decided.version < fields.version);
+    fields.recent().last() == Some((request, fields.version))
+        && earlier.all(|(field, decided)| {
+            let decided = DecidedEntry { version: decided.version, value: decided.value.as_deref() };
+            plan_decided(document, state.replica_table(), field, &decided).is_none()
+        })
 }

@@ -1,12 +1,14 @@
 //! Connects the replica to the consensus (Paxos), which decides locks and quorum fields. The replica passes requests,
 //! messages and timeouts to the consensus, and carries out the [`Action`]s that it returns.
 
+use std::sync::Arc;
+
 use super::lend;
 use crate::clock::{Clock, NodeId};
 use crate::document::Address;
 use crate::engine::conflicts::escalation;
 use crate::engine::conflicts::vote::nominee;
-use crate::engine::consensus::publish::plan_unpublished;
+use crate::engine::consensus::publish::{lacks_only_decision_of, plan_unpublished};
 use crate::engine::consensus::{self, Action, Consensus, Rival};
 use crate::engine::members::fence;
 use crate::engine::message::{HeartbeatKind, Message};
@@ -29,11 +31,29 @@ impl Replica {
     /// Asks a quorum to change a lock, or the decided fields of the document with that name. [`Event::Answered`] brings
     /// the result.
     pub fn propose(&mut self, name: &str, request: QuorumRequest, now: Now) -> QuorumRequestId {
+        self.propose_as(None, name, request, now)
+    }
+
+    /// Like [`Replica::propose`]. The history will name `author` for the fields that the request changes.
+    pub fn propose_as(
+        &mut self,
+        author: Option<Arc<str>>,
+        name: &str,
+        request: QuorumRequest,
+        now: Now,
+    ) -> QuorumRequestId {
         // The voters wait for the writes, and the next commit sends them.
         if matches!(request, QuorumRequest::Confirm(_)) && !self.group.is_empty() {
             self.out.commit.request();
         }
-        let id = self.with_consensus(now, |consensus, cx| consensus.propose(name, request, cx));
+        let authored = match &request {
+            QuorumRequest::Fields(change) => author.map(|author| (change.request, author)),
+            _ => None,
+        };
+        let id = self.consensus.propose(name, request, &lend!(consensus, self, now));
+        // The answer can be among the first actions.
+        self.decision_authors.extend(authored.map(|authored| (id, authored)));
+        self.carry_out_actions(now);
         self.finish_step(now);
         id
     }
@@ -97,10 +117,14 @@ impl Replica {
         handle: impl FnOnce(&mut Consensus, &consensus::ConsensusContext<'_>) -> T,
     ) -> T {
         let done = handle(&mut self.consensus, &lend!(consensus, self, now));
+        self.carry_out_actions(now);
+        done
+    }
+
+    fn carry_out_actions(&mut self, now: Now) {
         for action in self.consensus.take_actions() {
             self.carry_out(action, now);
         }
-        done
     }
 
     fn carry_out(&mut self, action: Action, now: Now) {
@@ -120,10 +144,14 @@ impl Replica {
             Action::Persist => self.out.commit.request(),
             Action::PersistBy { at_us } => self.out.commit.request_by(at_us),
             Action::Answered { register, id, outcome } => {
+                let authored = self.decision_authors.remove(&id);
                 if let (Some(name), Ok(QuorumReply::Fields(verdict))) =
                     (register.strip_prefix(DOCUMENT_REGISTER_PREFIX), &*outcome)
                 {
-                    self.publish_decided(name, &verdict.register.fields, now);
+                    let fields = &verdict.register.fields;
+                    let authored =
+                        authored.filter(|(request, _)| lacks_only_decision_of(*request, name, fields, &self.state));
+                    self.publish_decided(name, fields, authored.as_ref().map(|(_, author)| &**author), now);
                 }
                 if !self.votes.on_answer(id, &outcome) {
                     self.out.emit(Event::Answered { id, outcome });
@@ -168,7 +196,7 @@ impl Replica {
     }
 
     /// Writes the decided fields that are missing in the document.
-    pub(super) fn publish_decided(&mut self, name: &str, fields: &DecidedFields, now: Now) {
+    pub(super) fn publish_decided(&mut self, name: &str, fields: &DecidedFields, author: Option<&str>, now: Now) {
         let Ok(address) = Address::parse(name) else { return };
         let cx = &mut lend!(data, self, now);
         // Enforce a fence even before it is in the document. The document may never get it, because all nodes that
@@ -185,7 +213,7 @@ impl Replica {
         let awaited =
             if address.collection() == "tasks" { AwaitedDurability::NextCommit } else { AwaitedDurability::Here };
         // This fails if this node is fenced. A voter then writes the fields later.
-        let _ = self.writes.commit(&planned, awaited, cx);
+        let _ = self.writes.commit_as(author, &planned, awaited, cx);
     }
 
     fn on_vote(&mut self, peer: NodeId, message: ConsensusMessage, now: Now) {

@@ -31,6 +31,7 @@ pub(super) mod rules;
 mod unsent;
 mod writes;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::arrivals::ArrivalTimes;
@@ -51,6 +52,8 @@ use super::members::{Membership, member};
 use super::outbox::{Outbox, ReplicaStatistics};
 use super::partition::PartitionTracker;
 use super::past::ClockReports;
+use super::paxos::QuorumRequestId;
+use super::paxos::lock::RequestId;
 use super::schemas::Schemas;
 use super::session::Sessions;
 use super::session::inquiry::Inquiries;
@@ -93,6 +96,8 @@ pub struct Replica {
     salvaged: SalvagedBatches,
     sync: Synchronizer,
     pub(super) consensus: Consensus,
+    /// The open changes of quorum fields that have an author.
+    decision_authors: BTreeMap<QuorumRequestId, (RequestId, Arc<str>)>,
     pub(super) votes: ConflictVotes,
     schemas: Schemas,
     conflicts: Conflicts,
@@ -154,6 +159,7 @@ impl Replica {
             salvaged: SalvagedBatches::new(salvaged),
             sync: Synchronizer::new(&config.incarnation, now),
             consensus: Consensus::load(ballots, config.disk_id, id, replicas),
+            decision_authors: BTreeMap::new(),
             votes: ConflictVotes::default(),
             schemas: Schemas::default(),
             conflicts: Conflicts::new(ledger),

@@ -49,7 +49,7 @@ fn replica_of(checkpoint: Checkpoint, config: Config, keys: Arc<dyn NodeKeys>, n
     let mut replica = Replica::new(config, keys, loaded, now);
     for (register, accepted) in checkpoint.registers.iter() {
         if let Some((name, fields)) = newer_fields(&replica, register, accepted) {
-            replica.publish_decided(name, &fields, now);
+            replica.publish_decided(name, &fields, None, now);
         }
     }
     replica.finish_step(now);

@@ -16,6 +16,8 @@ pub const DETAIL_DEPTH_MAX: usize = 32;
 pub const NODES: &str = "nodes";
 /// The names of the hosts that an event is about.
 pub const HOSTS: &str = "hosts";
+/// The exact stamps of the writes that an event is about. With them, a reader finds their authors in the history.
+pub const STAMPS: &str = "stamps";
 /// The new value.
 pub const VALUE: &str = "value";
 /// The resolver that settled the conflict.

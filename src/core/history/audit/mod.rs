@@ -47,7 +47,7 @@ pub(crate) mod verifier;
 pub mod verify;
 
 pub use chain::{AuditHashChain, Head};
-pub use detail::HOSTS;
+pub use detail::{HOSTS, STAMPS};
 pub use export::export;
 pub use finding::{Finding, Report};
 pub use folkmoot_base::audit::Kind;

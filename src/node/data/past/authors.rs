@@ -1,11 +1,13 @@
-//! Names the access tokens and the local users behind past writes, and behind the values of conflicts.
+//! Names the access tokens and the local users behind past writes, behind siblings, and behind the events of the audit.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use folkmoot_contract::Conflict;
+use folkmoot_contract::{AuditAuthor, Conflict};
 use folkmoot_core::clock::{HybridTime, ReplicaId};
+use folkmoot_core::document::Sibling;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::history::archive::{ArchiveError, ArchivedChange, Authors};
+use folkmoot_core::history::archive::{ArchiveError, ArchiveView, ArchivedChange, Authors, Selection};
+use folkmoot_core::history::audit::{Record, STAMPS};
 use folkmoot_core::history::authors::has_authors;
 
 use crate::History;
@@ -15,29 +17,36 @@ impl History {
     /// Fills in the authors of the siblings, as far as the history of this node knows them.
     #[doc(hidden)]
     pub fn add_authors(&self, conflicts: &mut [Conflict]) {
-        let is_wanted = |it: &Conflict| !it.siblings.is_empty() && has_authors(collection_of(&it.document));
-        if !conflicts.iter().any(is_wanted) {
+        self.add_authors_to(conflicts.iter_mut().map(|it| (it.document.as_str(), &mut it.siblings[..])));
+    }
+
+    /// Like [`History::add_authors`], for the siblings of these documents.
+    pub(super) fn add_authors_to<'a>(&self, documents: impl IntoIterator<Item = (&'a str, &'a mut [Sibling])>) {
+        let mut documents = Vec::from_iter(documents);
+        documents.retain(|(name, siblings)| !siblings.is_empty() && has_authors(collection_of(name)));
+        if documents.is_empty() {
             return;
         }
-        // A conflict must be readable without the history.
+        // A sibling must be readable without the history.
         let Some(view) = self.local_view() else { return };
         let mut authors = Authors::new(&view);
         block_in_place(|| {
-            for conflict in conflicts.iter_mut().filter(|it| is_wanted(it)) {
-                let writes = self.writes_of_siblings(conflict);
-                for sibling in &mut conflict.siblings {
+            for (name, siblings) in documents {
+                let writes = self.writes_of_siblings(name, siblings);
+                for sibling in siblings {
                     let Some(&(writer, seq, at)) = writes.get(&sibling.dot) else { continue };
-                    sibling.author = authors.of(&conflict.document, writer, seq, at).ok().flatten();
+                    sibling.author = authors.of(name, writer, seq, at).ok().flatten();
                 }
             }
         });
     }
 
     /// The writer, the seq and the exact stamp of each sibling, by its dot.
-    fn writes_of_siblings(&self, conflict: &Conflict) -> HashMap<String, (ReplicaId, u64, HybridTime)> {
-        let document = self.node.inner.replica.read().state().document(&conflict.document).cloned().unwrap_or_default();
+    fn writes_of_siblings(&self, name: &str, siblings: &[Sibling]) -> HashMap<String, (ReplicaId, u64, HybridTime)> {
+        let times_ms: HashSet<u64> = siblings.iter().map(|sibling| sibling.at).collect();
+        let document = self.node.inner.replica.read().state().document(name).cloned().unwrap_or_default();
         let entries = document.cells().flat_map(|cell| cell.entries());
-        let entries = Vec::from_iter(entries.filter(|entry| conflict.siblings.iter().any(|it| it.at == entry.at.ms())));
+        let entries = Vec::from_iter(entries.filter(|entry| times_ms.contains(&entry.at.ms())));
         let replica = self.node.inner.replica.read();
         let mut writes = HashMap::new();
         for entry in entries {
@@ -46,6 +55,38 @@ impl History {
         }
         writes
     }
+
+    /// For each record, the known authors of the writes that it is about.
+    pub(crate) fn authors_of_records(&self, records: &[Record]) -> Vec<Vec<AuditAuthor>> {
+        let has_stamps = records.iter().any(|record| record.detail[STAMPS].is_array());
+        // The audit must be readable without the history.
+        let Some(view) = has_stamps.then(|| self.local_view()).flatten() else {
+            return vec![Vec::new(); records.len()];
+        };
+        let mut authors = Authors::new(&view);
+        let of_record = |record: &Record| authors_of_record(&view, &mut authors, record).unwrap_or_default();
+        block_in_place(|| records.iter().map(of_record).collect())
+    }
+}
+
+fn authors_of_record(
+    view: &ArchiveView,
+    authors: &mut Authors<'_>,
+    record: &Record,
+) -> Result<Vec<AuditAuthor>, ArchiveError> {
+    let mut found = Vec::new();
+    let Some(name) = &record.document else { return Ok(found) };
+    let stamps = record.detail[STAMPS].as_array().into_iter().flatten().filter_map(|stamp| stamp.as_u64());
+    for at in stamps.map(HybridTime) {
+        for write in view.newest_changes(&Selection::document(name), at..=at, |_, _| true, 1)? {
+            let Some(author) = authors.of(name, write.writer, write.seq, at)? else { continue };
+            let author = AuditAuthor { node: write.writer.node.to_string(), author };
+            if !found.contains(&author) {
+                found.push(author);
+            }
+        }
+    }
+    Ok(found)
 }
 
 /// The known authors of some writes, each once.

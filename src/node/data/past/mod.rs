@@ -5,7 +5,7 @@
 //! time. `request` checks a restore, `target` decides how far a document can go back, and `restore` writes the result.
 //! All reads use today's schemas and policies. `recent` lists the latest changes of all documents, and
 //! `overruled` finds the values of a version that lost against a concurrent write. `authors` says who has made a
-//! write.
+//! write, and `sibling_authors` remembers that for reads of the present.
 
 mod authors;
 mod diff;
@@ -16,6 +16,7 @@ mod overruled;
 mod recent;
 mod request;
 mod restore;
+mod sibling_authors;
 mod state;
 mod target;
 #[cfg(test)]
@@ -26,6 +27,7 @@ mod view;
 pub use error::PastError;
 pub(crate) use moment::was_clock_behind;
 pub use moment::{Moment, ParseMomentError};
+pub(super) use sibling_authors::SiblingAuthors;
 pub use state::{History, PastPage, parse_selection};
 pub(crate) use state::{MomentReader, StateAtMoment, resolve_copy};
 pub use versions::{PastChange, replay_where};
