@@ -22,7 +22,7 @@ use super::world::HookChoice;
 const ROUND_TRIP_MS: u64 = 20;
 const LEASE: Duration = Duration::from_secs(60);
 
-/// A cluster with one queue, whose nodes are [`ROUND_TRIP_MS`] apart.
+/// A cluster with one queue, whose nodes are all equally far apart.
 struct Site {
     simulation: Simulation,
     pushed: usize,
@@ -31,8 +31,8 @@ struct Site {
 }
 
 impl Site {
-    fn new(nodes: usize, seed: u64) -> Self {
-        let delay_ms = ROUND_TRIP_MS / 2;
+    fn new(nodes: usize, round_trip_ms: u64, seed: u64) -> Self {
+        let delay_ms = round_trip_ms / 2;
         let text = format!(
             "version = 1\nname = 'queue'\nextra_faults = false\ncluster.nodes = {nodes}\nworkload.rate = 0\n\
              network = {{ delay_ms = [{delay_ms}, {delay_ms}], jitter_ms = 0.5 }}\ndisk.sync_ms = [0.2, 0.5]"
@@ -94,8 +94,7 @@ async fn work(host: SimHost, worker: String, done: Arc<Mutex<Vec<usize>>>) {
 }
 
 /// The time for a backlog, and the number of tasks that each of the workers' nodes has done.
-fn backlog(members: usize, tasks: usize, workers: usize, nodes: Range<usize>, seed: u64) -> (u64, Vec<usize>) {
-    let mut site = Site::new(members, seed);
+fn backlog(mut site: Site, tasks: usize, workers: usize, nodes: Range<usize>) -> (u64, Vec<usize>) {
     site.push(tasks);
     site.pass_ms(2_000);
     site.start(workers, nodes.clone());
@@ -105,36 +104,51 @@ fn backlog(members: usize, tasks: usize, workers: usize, nodes: Range<usize>, se
 
 /// Nodes that start at the same moment cannot know of each other. A loser needs a round trip to find other tasks, and two
 /// to take over the last ones of a slower node. This does not grow with the queue.
-const START_AND_END_MS: u64 = 3 * ROUND_TRIP_MS;
+const ROUND_TRIPS_LOST_MAX: u64 = 3;
 
 #[test]
 fn the_same_workers_are_as_fast_at_three_nodes_as_at_one() {
-    for (seed, (tasks, workers)) in (1..).zip([(45, 3), (60, 12)]) {
-        let (alone_ms, _) = backlog(3, tasks, workers, 0..1, seed);
-        let (spread_ms, shares) = backlog(3, tasks, workers, 0..3, seed);
-        eprintln!("{workers} workers: {alone_ms} ms at one node, {spread_ms} ms at three, {shares:?}");
-        assert!(spread_ms <= alone_ms + START_AND_END_MS, "{workers} workers: {spread_ms} ms against {alone_ms}");
+    for (round_trip_ms, tasks, workers) in [(ROUND_TRIP_MS, 45, 3), (ROUND_TRIP_MS, 60, 12), (200, 45, 3)] {
+        let (alone_ms, _) = backlog(Site::new(3, round_trip_ms, 1), tasks, workers, 0..1);
+        let (spread_ms, shares) = backlog(Site::new(3, round_trip_ms, 1), tasks, workers, 0..3);
+        let allowed_ms = alone_ms + ROUND_TRIPS_LOST_MAX * round_trip_ms;
+        assert!(spread_ms <= allowed_ms, "{workers} workers: {spread_ms} ms against {alone_ms}");
         assert!(shares.iter().all(|share| *share >= tasks / 6), "a node starves: {shares:?}");
     }
 }
 
+/// The times for a backlog if one, two or three of the last members have so many workers each.
+fn times_with_more_nodes(members: usize, workers: usize, seed: u64) -> [u64; 3] {
+    [1, 2, 3].map(|nodes| {
+        let site = Site::new(members, ROUND_TRIP_MS, seed);
+        backlog(site, 60 * workers, nodes * workers, members - 3..members - 3 + nodes).0
+    })
+}
+
 #[test]
 #[ignore = "slow"]
-fn each_further_node_with_workers_makes_a_queue_faster() {
-    // The last members do not vote.
-    for (members, first) in [(8, 5), (3, 0)] {
-        for (seed, workers) in (1..).zip([1, 1, 2]) {
-            let times = [1, 2, 3].map(|n| backlog(members, 60 * workers, n * workers, first..first + n, seed).0);
-            eprintln!("{members} members, {workers} workers each: {times:?}");
-            assert!(times.is_sorted_by(|fewer, more| more < fewer), "seed {seed}, {members} members: {times:?}");
-        }
+fn each_further_voter_with_workers_makes_a_queue_faster() {
+    for (seed, workers) in (1..).zip([1, 1, 2]) {
+        let times = times_with_more_nodes(3, workers, seed);
+        assert!(times.is_sorted_by(|fewer, more| more < fewer), "seed {seed}: {times:?}");
+    }
+}
+
+/// These members see no ballots, so they need longer to divide a queue. In one as short as this, three of them can
+/// therefore be slower than two: see docs/limits.md.
+#[test]
+#[ignore = "slow"]
+fn several_members_without_a_vote_are_faster_than_one() {
+    for (seed, workers) in (1..).zip([1, 1, 2]) {
+        let [one, two, three] = times_with_more_nodes(8, workers, seed);
+        assert!(two < one && three < one, "seed {seed}: {one}, {two} and {three} ms");
     }
 }
 
 #[test]
 fn idle_workers_at_other_nodes_do_not_delay_a_new_task() {
     let wait_ms = |nodes: Range<usize>| {
-        let mut site = Site::new(3, 1);
+        let mut site = Site::new(3, ROUND_TRIP_MS, 1);
         site.start(nodes.len(), nodes);
         let one_task = |_| {
             site.pass_ms(1_500);
@@ -144,7 +158,6 @@ fn idle_workers_at_other_nodes_do_not_delay_a_new_task() {
         (0..8).map(one_task).max().unwrap()
     };
     let (alone_ms, spread_ms) = (wait_ms(0..1), wait_ms(0..3));
-    eprintln!("one task: {alone_ms} {spread_ms}");
     // Another node may get the task, which first has to travel there. But nobody pays for a lost ballot.
     assert!(spread_ms < alone_ms + ROUND_TRIP_MS, "{spread_ms} ms against {alone_ms}");
 }

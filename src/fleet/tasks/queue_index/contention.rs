@@ -12,10 +12,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::picking::Place;
 
-/// A node counts as a rival for this long after its last claim. The weight of its claims halves in the same time.
+/// A node counts as a rival for this long after its last claim. The weight of its claims halves in this time.
 pub(super) const RIVAL_MS: u64 = 1_000;
 /// A task belongs to everybody when this node has passed over it for one to two times this long.
 pub(super) const PASSED_MS: u64 = 500;
+/// Both times fit claims that take up to this long. They grow with slower ones, as between continents.
+const QUICK_CLAIM_MS: u64 = 50;
+/// A claim that has taken longer has waited for something other than the network.
+const CLAIM_MS_MAX: u64 = 500;
 /// The slowest node gets at least this part of an equal share, so that it can speed up.
 const SHARE_MIN: f64 = 1.0 / 8.0;
 /// Each node counts as if it had made so many further claims. The nodes learn of a claim at different times, so with
@@ -23,7 +27,6 @@ const SHARE_MIN: f64 = 1.0 / 8.0;
 const CLAIMS_ASSUMED: f64 = 32.0;
 /// A node has this long to take a new task of its share, plus the time of three claims.
 const TURN_MS_MIN: u64 = 20;
-const TURN_MS_MAX: u64 = 250;
 
 /// Says which node has asked the voters about a task last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +38,7 @@ pub(super) enum Proposer {
 
 /// How long a node leaves a new task to a rival that has asked for it, and is this far away.
 pub(super) fn head_start_ms(round_trip_ms: u64) -> u64 {
-    (TURN_MS_MIN + 2 * round_trip_ms).min(TURN_MS_MAX)
+    TURN_MS_MIN + 2 * round_trip_ms.min(CLAIM_MS_MAX)
 }
 
 /// What this node knows about the nodes that claim the tasks of one queue.
@@ -72,7 +75,7 @@ impl Claims {
 impl Contention {
     /// Call this when another node has claimed a task at the same time as this one.
     pub fn note_overlap(&mut self, now_ms: u64) {
-        self.until_ms = now_ms + RIVAL_MS;
+        self.until_ms = now_ms + self.stretched(RIVAL_MS);
     }
 
     /// Call this when another node has won a task that this one wanted.
@@ -83,8 +86,8 @@ impl Contention {
 
     /// Gives a node its share before its first claim has arrived.
     pub fn note_rival(&mut self, host: &str, round_trip_ms: u64, now_ms: u64) {
-        self.claim_ms = self.claim_ms.max(round_trip_ms);
-        if self.claims.get(host).is_none_or(|claims| now_ms >= claims.last_ms + RIVAL_MS) {
+        self.claim_ms = self.claim_ms.max(round_trip_ms.min(CLAIM_MS_MAX));
+        if self.claims.get(host).is_none_or(|claims| now_ms >= claims.last_ms + self.stretched(RIVAL_MS)) {
             self.note_claim(host, now_ms);
         }
     }
@@ -94,12 +97,17 @@ impl Contention {
             *claims = Claims { weight: claims.weight_at(at_ms) + 1.0, last_ms: claims.last_ms.max(at_ms) };
             return;
         }
-        self.claims.retain(|_, claims| at_ms < claims.last_ms + RIVAL_MS);
+        let rival_ms = self.stretched(RIVAL_MS);
+        self.claims.retain(|_, claims| at_ms < claims.last_ms + rival_ms);
         self.claims.insert(host.to_owned(), Claims { weight: 1.0, last_ms: at_ms });
     }
 
     pub fn note_claim_time(&mut self, took_ms: u64) {
-        self.claim_ms = (3 * self.claim_ms + took_ms) / 4;
+        self.claim_ms = (3 * self.claim_ms + took_ms.min(CLAIM_MS_MAX)) / 4;
+    }
+
+    fn stretched(&self, ms: u64) -> u64 {
+        ms * self.claim_ms.max(QUICK_CLAIM_MS) / QUICK_CLAIM_MS
     }
 
     pub fn note_own_pick(&mut self, place: &Place, now_ms: u64) {
@@ -115,13 +123,14 @@ impl Contention {
             (self.furthest, self.noted.0, self.overdue) = (None, None, None);
             return None;
         }
-        if now_ms >= self.noted.1 + PASSED_MS {
+        if now_ms >= self.noted.1 + self.stretched(PASSED_MS) {
             self.overdue = std::mem::replace(&mut self.noted, (self.furthest.clone(), now_ms)).0;
         }
         let here = own_name();
-        self.claims.retain(|_, claims| now_ms < claims.last_ms + RIVAL_MS);
+        let rival_ms = self.stretched(RIVAL_MS);
+        self.claims.retain(|_, claims| now_ms < claims.last_ms + rival_ms);
         let rivals = || self.claims.iter().filter(|(name, _)| **name != here);
-        self.until_ms = rivals().map(|(_, claims)| claims.last_ms + RIVAL_MS).fold(self.until_ms, u64::max);
+        self.until_ms = rivals().map(|(_, claims)| claims.last_ms + rival_ms).fold(self.until_ms, u64::max);
 
         let all: f64 = self.claims.values().map(|claims| claims.weight_at(now_ms)).sum();
         let least = CLAIMS_ASSUMED + all * SHARE_MIN / (rivals().count() + 1) as f64;
@@ -134,7 +143,7 @@ impl Contention {
             length: own / total,
             overdue: self.overdue.clone(),
             active_ms: self.active_ms,
-            turn_ms: (TURN_MS_MIN + 3 * self.claim_ms).min(TURN_MS_MAX),
+            turn_ms: TURN_MS_MIN + 3 * self.claim_ms,
         })
     }
 }

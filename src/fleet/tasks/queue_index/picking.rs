@@ -282,10 +282,10 @@ impl QueueIndex {
         });
         for name in queues {
             let Some(queue) = self.queues.get_mut(name) else { continue };
-            queue.contention.note_loss(now_ms);
             if let Some((rival, round_trip_ms)) = &rival {
                 queue.contention.note_rival(rival, *round_trip_ms, now_ms);
             }
+            queue.contention.note_loss(now_ms);
             // The next tasks of this node are other ones now.
             (queue.lookahead.picks_left, queue.lookahead.streak) = (0, 0);
         }
