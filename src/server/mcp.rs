@@ -1,5 +1,7 @@
-//! `/mcp`: serves the tools of [`folkmoot_mcp`] with the transport Streamable HTTP. The endpoint has no sessions, so
+//! `/mcp`: serves the tools of [`folkmoot_mcp`] with the transport Streamable HTTP. The endpoint stores no sessions, so
 //! any node can answer any request.
+
+pub(crate) mod cancellation;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +20,9 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 use serde_json::json;
+use tokio::sync::watch;
 
+use self::cancellation::Message;
 use crate::http::body::{BODY_BYTES_MAX, JSON};
 use crate::http::openapi::OBJECT;
 use crate::http::operation::{ApiRequest, CLOCK, HandlerResult, OnlyRead, Operations, Raw, clock_of, with_clock};
@@ -54,17 +58,39 @@ async fn serve(req: ApiRequest) -> HandlerResult {
     check_collection(memory)?;
     // This checks the depth, and refuses numbers that parsing would round.
     req.received()?.json::<IgnoredAny>()?;
-    // The requests of the tool need permits for work, so this request must not hold one.
-    req.turn.enter(&req.api.pools.long_polls).await?;
-    let seen = Mutex::new(req.clock.clone());
-    let gateway =
-        Arc::new(InProcess { req: req.clone(), seen, has_written: AtomicBool::new(false), reply: Mutex::default() });
+    let message = Message::of(&req, req.received()?.bytes());
+    if let Message::Cancellation(name) = message {
+        // This takes no permit for waiting, because the requests that it should end may have them all.
+        req.api.cancellations.cancel(name);
+    } else {
+        // The requests of the tool need permits for work, so this request must not hold one.
+        req.turn.enter(&req.api.pools.long_polls).await?;
+    }
+    let (answering, is_answered) = watch::channel(false);
+    let gateway = Arc::new(InProcess {
+        req: req.clone(),
+        seen: Mutex::new(req.clock.clone()),
+        has_written: AtomicBool::new(false),
+        reply: Mutex::default(),
+        is_answered,
+    });
     let server = Server::new(gateway.clone(), memory);
     let mut request = http::Request::new(Body::from(req.received()?.bytes().to_vec()));
     *request.method_mut() = Method::POST;
     *request.headers_mut() = req.headers.clone();
-    // The gate has checked `Host` and `Origin`.
-    let mut response = server.answer(request, BODY_BYTES_MAX).await;
+    let mut response = tokio::select! {
+        // A request that its cancellation has overtaken must not begin.
+        biased;
+        () = req.api.cancellations.cancelled(message) => cancellation::no_answer(),
+        // The gate has checked `Host` and `Origin`.
+        response = server.answer(request, BODY_BYTES_MAX) => {
+            answering.send_replace(true);
+            response
+        }
+    };
+    if matches!(message, Message::Initialize) {
+        cancellation::begin_session(&mut response);
+    }
     if !gateway.has_written.load(Ordering::Relaxed) {
         response.extensions_mut().insert(OnlyRead);
     }
@@ -79,6 +105,8 @@ struct InProcess {
     has_written: AtomicBool,
     /// The memory in which the tool parses its latest reply.
     reply: Mutex<Option<BodyShare>>,
+    /// Becomes true when the client gets the tool's result, and closes if it never will.
+    is_answered: watch::Receiver<bool>,
 }
 
 impl InProcess {
@@ -110,9 +138,8 @@ impl InProcess {
         if !matches!(operation.permission, Permission::Needs(Role::Read, _)) {
             self.has_written.store(true, Ordering::Relaxed);
         }
-        operation
-            .serve(&self.req.api, self.req.caller.clone(), self.req.remote, self.req.turn.for_tool(), request)
-            .await
+        let turn = self.req.turn.for_tool(self.is_answered.clone());
+        operation.serve(&self.req.api, self.req.caller.clone(), self.req.remote, turn, request).await
     }
 }
 

@@ -610,7 +610,7 @@ impl Operation {
         };
         // The request of a tool comes from the body of an MCP request, whose share it must not wait for.
         let body = match body {
-            Some(body) if !turn.is_of_tool && (body.media == JSON || !self.parses_by_line) => {
+            Some(body) if !turn.is_of_tool() && (body.media == JSON || !self.parses_by_line) => {
                 Some(body.with_room(&api.node, self.copies_of_body(&params, &parts.headers)).await?)
             }
             body => body,

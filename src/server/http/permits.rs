@@ -15,7 +15,7 @@ use axum::http::Method;
 use folkmoot_node::monitoring::alerts::limits::{Limit, LimitUsage};
 use folkmoot_node::runtime::deadline::lazy_timeout;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::body::{BODIES_BYTES_MAX, BodyBudget};
 use super::caller::Caller;
@@ -276,8 +276,9 @@ impl PermitPool {
 pub(crate) struct RequestPermit {
     /// The connection on which the client waits for its answer.
     client: Arc<Activity>,
-    /// The request of an MCP tool must not change the state of the connection, which belongs to the MCP request.
-    pub is_of_tool: bool,
+    /// Set for the request of an MCP tool. It becomes true when the client gets the tool's result, and closes if the
+    /// client never will.
+    tool_answered: Option<watch::Receiver<bool>>,
     /// The id of the request's token.
     token: Option<String>,
     permit: Mutex<Option<Permit>>,
@@ -286,16 +287,22 @@ pub(crate) struct RequestPermit {
 impl RequestPermit {
     pub fn new(client: Arc<Activity>, caller: &Caller) -> Self {
         let token = caller.token().map(|token| token.id.clone());
-        Self { client, is_of_tool: false, token, permit: Mutex::default() }
+        Self { client, tool_answered: None, token, permit: Mutex::default() }
     }
 
     /// For a request that an MCP tool makes on behalf of this one.
-    pub fn for_tool(&self) -> Self {
-        Self { client: self.client.clone(), is_of_tool: true, token: self.token.clone(), permit: Mutex::default() }
+    pub fn for_tool(&self, is_answered: watch::Receiver<bool>) -> Self {
+        let tool_answered = Some(is_answered);
+        Self { client: self.client.clone(), tool_answered, token: self.token.clone(), permit: Mutex::default() }
     }
 
+    pub fn is_of_tool(&self) -> bool {
+        self.tool_answered.is_some()
+    }
+
+    /// The request of an MCP tool must not change the state of the connection, which belongs to the MCP request.
     fn activity(&self) -> Option<&Activity> {
-        (!self.is_of_tool).then_some(&self.client)
+        (!self.is_of_tool()).then_some(&self.client)
     }
 
     /// Releases the current permit, and waits for a permit from `pool`.
@@ -327,14 +334,22 @@ impl RequestPermit {
         self.client.client_left().await
     }
 
-    /// Runs `undo` if the client disconnected before it got the answer. Such a client never learns its fencing token.
-    /// Without `undo`, the lock or task would stay taken for its whole lease.
+    /// Runs `undo` if the client disconnects, or cancels its call of a tool, before it gets the answer. Such a client
+    /// never learns its fencing token. Without `undo`, the lock or task would stay taken for its whole lease.
     pub async fn undo_if_left(&self, undo: impl Future<Output = ()> + Send + 'static) {
         let activity = self.client.clone();
+        let tool_answered = self.tool_answered.clone();
         // Spawn a Tokio task, because this request is cancelled when the connection closes.
         let undoing = tokio::spawn(async move {
             if activity.client_left().await {
                 undo.await;
+            } else if let Some(mut is_answered) = tool_answered {
+                // The tool answers only after this request, which therefore cannot wait for the outcome.
+                tokio::spawn(async move {
+                    if is_answered.wait_for(|is_answered| *is_answered).await.is_err() {
+                        undo.await;
+                    }
+                });
             }
         });
         let _ = undoing.await;

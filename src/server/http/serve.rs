@@ -83,6 +83,8 @@ pub(crate) struct Api {
     pub sockets: Arc<Sockets>,
     /// The ids of the waiting requests that their clients withdraw.
     pub withdrawals: tokio::sync::broadcast::Sender<Arc<crate::resources::waits::WaitName>>,
+    /// The MCP requests that their clients have cancelled.
+    pub cancellations: crate::mcp::cancellation::Cancellations,
     /// Becomes true when the API stops. This signal also ends the open streams.
     pub stopping: watch::Receiver<bool>,
 }
@@ -138,6 +140,7 @@ impl Api {
             woken: Arc::default(),
             sockets,
             withdrawals,
+            cancellations: Default::default(),
             stopping,
         }
     }

@@ -2,6 +2,7 @@
 
 mod access;
 pub mod agent;
+mod cancellation;
 mod coordination;
 mod launch;
 mod leases;
