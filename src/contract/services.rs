@@ -44,7 +44,7 @@ pub struct InstanceStatus {
     pub instance: Instance,
     /// The IP address or the host name that clients connect to.
     pub address: String,
-    /// The address with the port, as in `10.0.0.7:80` or `[fd00::7]:80`.
+    /// The address with the port, as in `10.0.0.7:80` or `[fd00::7]:80`. Only the address if there is no port.
     pub endpoint: String,
     /// False if the answering node cannot reach the node of the instance. The health may then be outdated.
     pub reachable: bool,

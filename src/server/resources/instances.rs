@@ -197,7 +197,8 @@ async fn service_targets(req: ApiRequest) -> HandlerResult<Vec<TargetGroup>> {
         labels.extend(spec.meta.iter().map(|(key, value)| label(&format!("meta_{key}"), value)));
         TargetGroup { targets: vec![listed.endpoint()], labels }
     };
-    Ok(select(&req).await?.1.iter().map(target).collect())
+    // Prometheus would guess a missing port, and scrape whatever listens there.
+    Ok(select(&req).await?.1.iter().filter(|it| it.instance.spec.port != 0).map(target).collect())
 }
 
 async fn member_targets(req: ApiRequest) -> HandlerResult<Vec<TargetGroup>> {

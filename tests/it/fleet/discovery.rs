@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Ended, Node, Reaped, eventually, program, stays};
+use crate::harness::{Cluster, Ended, Http, Node, Reaped, eventually, free_port, program, stays};
 
 async fn cli(node: &Node, line: &str) -> Ended {
     node.cli(&line.split(' ').collect::<Vec<_>>()).await
@@ -255,6 +255,24 @@ async fn an_instance_needs_a_port() {
     let cluster = Cluster::start(1).await;
     let refused = cli(&cluster[0], "service add web --port 0").await;
     assert!(refused.code != Some(0) && refused.stderr.contains("the port 0"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn nobody_is_sent_to_the_port_0_of_an_instance_that_has_no_port() {
+    let mut cluster = Cluster::empty().await;
+    let consul = format!("127.0.0.1:{}", free_port());
+    cluster.launch(cluster.next("memory").with(format!("--consul-api={consul}"))).await;
+    let node = &cluster[0];
+    cli(node, "service add web --port 80 --address 192.0.2.1").await.ok();
+    let portless = json!({ "Name": "batch", "Address": "192.0.2.2" });
+    let consul = Http::new(&format!("http://{consul}"));
+    assert_eq!(consul.ask("PUT", "/v1/agent/service/register", &[], portless).await.status, 200);
+
+    let is_address_alone = |page: &Value| page["items"][0]["endpoint"] == "192.0.2.2";
+    node.http.shows("/v1/instances?service=batch", is_address_alone).await;
+    let groups = node.http.get("/v1/prometheus/services").await.ok();
+    let targets = Vec::from_iter(groups.as_array().unwrap().iter().map(|group| &group["targets"]));
+    assert_eq!(targets, [&json!(["192.0.2.1:80"])]);
 }
 
 #[tokio::test]

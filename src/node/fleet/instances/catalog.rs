@@ -96,11 +96,14 @@ impl ListedInstance {
         self.instance.spec.address.as_deref().unwrap_or(&self.host.address)
     }
 
-    /// The address with the port.
+    /// The address with the port, if the instance has one.
     pub fn endpoint(&self) -> String {
         let address = self.address();
-        let port = self.instance.spec.port;
-        if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
+        match self.instance.spec.port {
+            0 => address.to_owned(),
+            port if address.contains(':') => format!("[{address}]:{port}"),
+            port => format!("{address}:{port}"),
+        }
     }
 }
 
