@@ -34,7 +34,8 @@ const RELOAD_TIME_MAX: Duration = Duration::from_secs(90);
 /// template fails, the old file stays.
 ///
 /// A template can call `service(NAME, tag=TAG)`, `services()`, `doc("COLLECTION/ID", default=VALUE)` and
-/// `docs(COLLECTION, where=FILTER)`.
+/// `docs(COLLECTION, where=FILTER)`. Nothing is escaped, so quote each value with the filter `shell`, `nginx` or
+/// `tojson`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use folkmoot_client::{Address, Client, Pages, RequestOptions};
 use folkmoot_contract::Consistency;
 use folkmoot_contract::{InstanceQuery, InstanceStatus, Search};
+use folkmoot_core::document::json::BOM;
 use folkmoot_core::document::patch::tree_bytes;
 use folkmoot_system::files::{HANDWRITTEN_BYTES_MAX, read_text};
 use folkmoot_terminal::exit::Error;
@@ -19,6 +20,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::runtime::Handle;
 
+use super::filters::{self, invalid};
 use super::sources::Source;
 use crate::instance;
 
@@ -172,7 +174,8 @@ fn load(path: &Path) -> Result<(String, String), Error> {
     let name = path.display().to_string();
     let source = File::open(path).and_then(|file| read_text(file, HANDWRITTEN_BYTES_MAX));
     let source = source.map_err(|error| Error::Failed(format!("cannot read {name}: {error}")))?;
-    Ok((name, source))
+    // A template that was joined from several files can have a mark at the start of each.
+    Ok((name, source.replace(BOM, "")))
 }
 
 fn environment<'a>() -> Result<Environment<'a>, Error> {
@@ -181,25 +184,13 @@ fn environment<'a>() -> Result<Environment<'a>, Error> {
     environment.set_syntax(syntax.map_err(failed)?);
     // A misspelled field must not become an empty setting.
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
-    environment.add_filter("tojson", to_json);
+    filters::add_to(&mut environment);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
     environment.set_fuel(Some(FUEL));
     environment.set_recursion_limit(RECURSION_MAX);
     Ok(environment)
 }
 
-/// The library's filter turns an undefined value into `null`, even in strict mode.
-fn to_json(value: &Value, indent: Option<Value>, options: Kwargs) -> Called {
-    if value.is_undefined() {
-        return Err(ErrorKind::UndefinedError.into());
-    }
-    minijinja::filters::tojson(value, indent, options)
-}
-
 fn failed(error: impl std::fmt::Display) -> Error {
     Error::Failed(format!("the template failed: {error}"))
-}
-
-fn invalid(error: impl ToString) -> minijinja::Error {
-    minijinja::Error::new(ErrorKind::InvalidOperation, error.to_string())
 }

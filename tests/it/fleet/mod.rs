@@ -16,6 +16,7 @@ pub mod retention;
 pub mod services;
 pub mod task_fields;
 pub mod tasks;
+pub mod templates;
 pub mod vms;
 pub mod worker_figures;
 pub mod workers;
