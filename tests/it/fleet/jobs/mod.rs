@@ -3,6 +3,7 @@
 mod heal;
 mod libvirt;
 mod lock;
+mod manual;
 mod nights;
 mod offline;
 mod operating;
