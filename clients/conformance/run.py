@@ -56,7 +56,8 @@ async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitSta
     for node in cluster.nodes:
         cleanup.push_async_callback(node.stop)
     found, _ = await asyncio.gather(adapters(args, directory), cluster.start())
-    (directory / "ca.pem").write_text(await cluster.command("keys", "show", "--ca"))
+    # Every client must skip the byte order mark that some editors on Windows write.
+    (directory / "ca.pem").write_text(await cluster.command("keys", "show", "--ca"), encoding="utf-8-sig")
     clients = [Driver(name, Network(cluster, random.Random(f"{args.seed} {name}"))) for name in found]
     for client in clients:
         await client.start(*found[client.name])

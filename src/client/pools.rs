@@ -67,6 +67,9 @@ impl PoolSettings {
         }
         if let Some(tls) = &self.tls {
             builder = builder.tls_backend_preconfigured(tls.clone());
+        } else {
+            let overlooked = folkmoot_system::pem::overlooked_cas();
+            builder = builder.tls_certs_merge(reqwest::Certificate::from_pem_bundle(&overlooked)?);
         }
         if let Some(owners) = self.owners.clone() {
             let socket = self.socket.clone();

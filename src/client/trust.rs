@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use folkmoot_system::pem::{self, CA_FILE_BYTES_MAX};
 use ring::digest::{SHA256, digest};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -14,9 +15,6 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 use super::error::Error;
-
-/// The maximum size of a file with CA certificates. The whole bundle of a Linux distribution has about 250 KiB.
-const CA_FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The certificate authorities (CAs) that a client trusts.
 #[derive(Debug, Clone, Default)]
@@ -56,10 +54,10 @@ pub(super) fn tls_config(trust: Option<&Trust>) -> Result<Option<ClientConfig>, 
 
 fn read_roots(path: &Path) -> Result<RootCertStore, Error> {
     let shown = path.display();
-    let file = std::fs::File::open(crate::target::with_home(path));
-    let file = file.map_err(|error| Error::Address(format!("cannot read the CA file {shown}: {error}")))?;
+    let bytes = std::fs::File::open(crate::target::with_home(path)).and_then(|file| pem::read(file, CA_FILE_BYTES_MAX));
+    let bytes = bytes.map_err(|error| Error::Address(format!("cannot read the CA file {shown}: {error}")))?;
     let mut roots = RootCertStore::empty();
-    let certificates = CertificateDer::pem_reader_iter(io::Read::take(file, CA_FILE_BYTES_MAX));
+    let certificates = CertificateDer::pem_slice_iter(&bytes);
     roots.add_parsable_certificates(certificates.map_while(Result::ok));
     if roots.is_empty() {
         return Err(Error::Address(format!(

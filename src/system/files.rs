@@ -25,11 +25,16 @@ pub const HANDWRITTEN_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads a whole text, and fails if it has more than `bytes_max`. A wrong path can name a disk image or `/dev/zero`.
 pub fn read_text(source: impl Read, bytes_max: u64) -> io::Result<String> {
+    let bytes = read_bytes(source, bytes_max)?;
+    String::from_utf8(bytes).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not valid UTF-8"))
+}
+
+pub(crate) fn read_bytes(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if source.take(bytes_max + 1).read_to_end(&mut bytes)? as u64 > bytes_max {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it has more than {bytes_max} bytes")));
     }
-    String::from_utf8(bytes).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not valid UTF-8"))
+    Ok(bytes)
 }
 
 /// Raises the limit of open files to `wanted`, or as far as the system allows. Never lowers it.

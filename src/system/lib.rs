@@ -13,6 +13,7 @@
 //! | [`inspection`] | what the doctor reads about another process |
 //! | [`machine`] | tells this host from its clones |
 //! | [`memory`] | the memory of the host, and huge pages |
+//! | [`pem`] | files with certificates and keys |
 //! | [`private`] | files with secrets that only their user can read |
 //! | [`process`] | the resources that a process uses, and the name of this one |
 //! | [`signals`] | signals, and the terminal that sends them |
@@ -26,6 +27,7 @@ pub mod foreign;
 pub mod inspection;
 pub mod machine;
 pub mod memory;
+pub mod pem;
 pub mod private;
 pub mod process;
 pub mod signals;

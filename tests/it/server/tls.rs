@@ -277,3 +277,29 @@ async fn a_node_reloads_the_certificate_of_its_operator() {
     assert_eq!(node.http.metric(EXPIRY).await, second);
     status(&old).await.failed(DENIED);
 }
+
+#[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: its own connections do not send the secret of the user")]
+async fn byte_order_marks_hide_no_certificate_and_no_key() {
+    let cluster = Cluster::empty().await;
+    let [chain, key, bundle] = ["chain", "key", "bundle"].map(|name| cluster.dir().join(name));
+    let from_windows = |path: &Path| format!("\u{feff}{}", fs::read_to_string(path).unwrap().replace('\n', "\r\n"));
+    write_certificate(&bundle, &cluster.dir().join("other"), 2100);
+    write_certificate(&chain, &key, 2100);
+    fs::write(&bundle, from_windows(&bundle) + from_windows(&chain).as_str()).unwrap();
+    for path in [&chain, &key] {
+        fs::write(path, from_windows(path)).unwrap();
+    }
+    let launch = cluster.next("memory").with(format!("--tls-cert={}", chain.display()));
+    let node = launch.with(format!("--tls-key={}", key.display())).start().await;
+    let url = format!("https://localhost:{}", node.ready.api_port());
+    for ca in [&chain, &bundle] {
+        for variable in ["FOLKMOOT_CA_FILE", "SSL_CERT_FILE"] {
+            cli(&["status", "--api", &url], &[(variable, ca.to_str().unwrap())]).await.ok();
+        }
+    }
+
+    fs::write(&bundle, Vec::from_iter(from_windows(&chain).encode_utf16().flat_map(u16::to_le_bytes))).unwrap();
+    let refused = cli(&["status", "--api", &url, "--ca-file", bundle.to_str().unwrap()], &[]).await;
+    assert!(refused.failed(USAGE).contains("save it as UTF-8"));
+}

@@ -1,12 +1,13 @@
 //! A certificate that the operator provides as two PEM files. The node reads the files again while it runs.
 
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_node::store::permissions;
 use folkmoot_node::{Error, ErrorKind};
+use folkmoot_system::pem;
 use parking_lot::Mutex;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::PemObject;
@@ -121,12 +122,7 @@ fn read(path: &Path, is_secret: bool) -> Result<Vec<u8>, CertificateError> {
     if is_secret {
         permissions::check_secret(&file, path).map_err(unreadable)?;
     }
-    let mut bytes = Vec::new();
-    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(CertificateError(format!("{} is larger than {FILE_BYTES_MAX} bytes", path.display())));
-    }
-    Ok(bytes)
+    pem::read(file, FILE_BYTES_MAX).map_err(unreadable)
 }
 
 fn expiry_s(certificate: &CertificateDer<'_>) -> Option<u64> {
