@@ -93,16 +93,6 @@ pub fn inode_and_len_at(path: &Path) -> io::Result<((u64, u64), u64)> {
     fs::metadata(path).map(|file| ((file.dev(), file.ino()), file.len()))
 }
 
-/// Two paths have the same value if they are on the same mount. `None` if the path does not exist.
-pub fn mount_id(path: &Path) -> Option<(u64, u64)> {
-    // A bind mount can have the device of its parent. Linux before 5.8 has no mount ids.
-    #[cfg(not(portable))]
-    let id = statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).map_or(0, |file| file.stx_mnt_id);
-    #[cfg(portable)]
-    let id = 0;
-    Some((fs::metadata(path).ok()?.dev(), id))
-}
-
 /// The mount point and the type of the file system that has `dir`. `None` if no mount has it, as in a chroot.
 pub fn mount_of(dir: &Path) -> io::Result<Option<(PathBuf, String)>> {
     #[cfg(target_os = "linux")]

@@ -12,6 +12,7 @@ mod outages;
 pub mod ownership;
 pub mod packaging;
 pub mod refusal;
+mod s3_outages;
 pub mod secrets;
 pub mod settings;
 pub mod signals;

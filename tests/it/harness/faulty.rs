@@ -25,6 +25,9 @@ pub enum Fault {
     Slow(Duration),
 }
 
+/// The faults that the work for each outside service must outlast.
+pub const OUTAGES: [Fault; 5] = [Fault::Refuse, Fault::Status(500), Fault::Status(503), Fault::Limit(3), Fault::Hang];
+
 pub struct FaultyProxy {
     pub address: SocketAddr,
     fault: watch::Sender<Option<Fault>>,

@@ -5,6 +5,7 @@
 
 use std::process::{Command, Stdio};
 
+use super::fake_s3;
 use crate::harness::{Http, LIMIT, Launch, Reaped, free_port, until};
 
 pub struct S3 {
@@ -27,16 +28,10 @@ impl S3 {
     }
 
     pub fn variables(&self) -> [(&'static str, &str); 5] {
-        [
-            ("AWS_ENDPOINT_URL", self.http.base.as_str()),
-            ("AWS_ALLOW_HTTP", "true"),
-            ("AWS_ACCESS_KEY_ID", "folkmoot"),
-            ("AWS_SECRET_ACCESS_KEY", "folkmoot"),
-            ("NO_PROXY", "127.0.0.1"),
-        ]
+        fake_s3::variables(&self.http.base)
     }
 
     pub fn give_to(&self, launch: Launch) -> Launch {
-        Launch { variables: self.variables().map(|(name, value)| (name, value.into())).into(), ..launch }
+        fake_s3::with_service(launch, &self.http.base)
     }
 }

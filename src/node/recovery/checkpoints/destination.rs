@@ -2,22 +2,21 @@
 //! renames and deletes files. This module does not know what the files contain.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use folkmoot_system::files::{drop_cache, mount_id};
+use folkmoot_system::files::drop_cache;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
 use super::error::{CheckpointsError, Result};
+use super::mount::check_mount;
 use super::threads::{FileIoPool, LONG_TIMEOUT, SHORT_TIMEOUT};
 use crate::runtime::driver::FREE_BYTES_MIN;
 use crate::store::location::{self, Base};
@@ -27,6 +26,8 @@ use crate::store::{CheckpointKeys, durable};
 const RESERVE_BYTES: Range<u64> = 2 * FREE_BYTES_MIN..4 * FREE_BYTES_MIN;
 /// The size of one write to a file.
 const WRITE_BYTES: usize = 2 << 20;
+/// A small upload that takes longer raises the alert, and is repeated.
+pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// [`Destination::replace`] adds this to the name of an unfinished file.
 pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
 
@@ -89,6 +90,20 @@ impl Destination {
         matches!(self.storage, Storage::Directory(..)) && own.zip(dir).is_some_and(|(own, dir)| own.starts_with(dir))
     }
 
+    /// True if the destination repeats a request that gets no answer, so that a caller needs no time limit of its own.
+    pub fn repeats_requests(&self) -> bool {
+        !matches!(self.storage, Storage::Directory(..))
+    }
+
+    /// The reason why a request that is being repeated is overdue, if one is.
+    pub fn delay(&self) -> Option<String> {
+        match &self.storage {
+            Storage::Directory(..) => None,
+            #[cfg(feature = "s3")]
+            Storage::S3(bucket) => bucket.delay(),
+        }
+    }
+
     /// Fails if the directory was on a mounted file system that is gone now. Its files would then be on this host's own
     /// disk. `file` remembers the mount point.
     pub async fn check_mount(&self, file: &Path) -> Result<()> {
@@ -104,7 +119,8 @@ impl Destination {
         checked.map_err(self.failed("use", ""))
     }
 
-    /// The files whose names sort after `after`. A directory that does not exist has none.
+    /// The files whose names sort after `after`. A directory that does not exist has none. Files of other programs may
+    /// be missing.
     pub async fn list(&self, after: &str) -> Result<FileListing> {
         let names = match &self.storage {
             Storage::Directory(dir, threads) => {
@@ -226,23 +242,6 @@ pub(super) async fn read_at_least(pieces: &mut ContentStream<'_>, len: usize) ->
     Ok(bytes)
 }
 
-fn check_mount(dir: &Path, file: &Path) -> io::Result<()> {
-    let dir = std::path::absolute(dir)?;
-    let existing = Vec::from_iter(dir.ancestors().filter_map(|path| Some((path, mount_id(path)?))));
-    let mount = existing.chunk_by(|a, b| a.1 == b.1).next().and_then(<[_]>::last).map_or(&*dir, |(path, _)| *path);
-    let known = fs::read(file).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes)));
-    match known {
-        Some(known) if known == mount => Ok(()),
-        Some(known) if dir.starts_with(&known) && known.starts_with(mount) => Err(io::Error::other(format!(
-            "{} is no longer mounted. Mount it again. If it is now meant to be a plain directory, delete {}",
-            known.display(),
-            file.display()
-        ))),
-        None if mount.parent().is_none() => Ok(()),
-        _ => durable::write_file(file, mount.as_os_str().as_bytes(), 0o600),
-    }
-}
-
 fn files_in(dir: &Path, after: &str) -> io::Result<FileListing> {
     let mut files = FileListing::new();
     let entries = match fs::read_dir(dir) {
@@ -316,20 +315,6 @@ fn check_reserve((free, size): (u64, u64), len: u64) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_directory_that_has_lost_its_mount_is_refused_until_the_operator_accepts_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let mounted = dir.path().join("backup");
-        let file = dir.path().join("mount");
-        fs::create_dir(&mounted).unwrap();
-        fs::write(&file, mounted.as_os_str().as_bytes()).unwrap();
-        assert!(check_mount(&mounted.join("cluster"), &file).unwrap_err().to_string().contains("no longer mounted"));
-        check_mount(&dir.path().join("elsewhere"), &file).unwrap();
-        check_mount(&mounted.join("cluster"), &file).unwrap();
-        check_mount(Path::new("/dev/backup"), &file).unwrap();
-        assert_eq!(fs::read_to_string(&file).unwrap(), "/dev");
-    }
 
     #[test]
     fn a_file_does_not_use_the_reserve() {

@@ -182,8 +182,10 @@ impl Checkpoints {
     pub(crate) fn alert_condition(&self) -> Option<Condition> {
         let writer = self.writer().ok()?;
         let failure = writer.health.lock().failure.as_ref().map(|error| format!("checkpoints fail: {error}"));
-        let text =
-            failure.or_else(|| Some(format!("this node cannot ship changes: {}", writer.shipping.failure()?)))?;
+        let destination = &writer.destination;
+        let text = failure
+            .or_else(|| Some(format!("a request to {destination} is overdue: {}", destination.delay()?)))
+            .or_else(|| Some(format!("this node cannot ship changes: {}", writer.shipping.failure()?)))?;
         Some(Condition::new("checkpoint_failed", text))
     }
 

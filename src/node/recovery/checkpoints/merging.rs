@@ -5,9 +5,10 @@
 //! each part, and the next file keeps its parent.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::catalog::CHANGES_SUFFIX;
-use super::destination::FileListing;
+use super::destination::{FileListing, PATIENCE};
 
 /// Files up to this size are merged. Their content stays in memory until then.
 pub(super) const SMALL_BYTES: usize = 512 << 10;
@@ -56,6 +57,16 @@ impl ShippedFiles {
         self.files.push(ShippedFile { id: id.to_owned(), bytes, level: 0, content });
     }
 
+    /// A slow upload may have been sent twice, and the other request can still arrive. It would then replace a merged
+    /// file with one of its parts, so this file is not merged any more.
+    pub fn on_upload_took(&mut self, id: &str, took: Duration) {
+        if took >= PATIENCE
+            && let Some(file) = self.files.iter_mut().find(|file| file.id == id)
+        {
+            file.content = None;
+        }
+    }
+
     pub fn has_files(&self) -> bool {
         !self.files.is_empty()
     }
@@ -101,6 +112,18 @@ impl ShippedFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_that_may_arrive_again_is_not_overwritten() {
+        let mut run = ShippedFiles::default();
+        let slow = (FAN_IN - 1).to_string();
+        for number in 0..=2 * FAN_IN {
+            run.push(&number.to_string(), 1, b"x");
+        }
+        run.on_upload_took(&slow, PATIENCE);
+        let merge = run.next_merge().unwrap();
+        assert!(merge.replaced != slow && !merge.deleted.contains(&slow));
+    }
 
     #[test]
     fn five_minutes_of_small_changes_end_in_few_files_in_their_order() {

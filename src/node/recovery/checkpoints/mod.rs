@@ -15,6 +15,8 @@
 //! source       chooses the checkpoint for a path that a person gives. Needs no node
 //! rescue       makes a checkpoint from what is left in a damaged data directory. Needs no node
 //! destination  files in a directory or in a bucket
+//! s3           files in a bucket; repeats the requests that fail or get no answer
+//! mount        notices that a directory has lost its mount
 //! threads      gives each operation on a directory a time limit
 //! ```
 //!
@@ -29,6 +31,7 @@ mod encode;
 mod error;
 mod handle;
 mod merging;
+mod mount;
 mod pruning;
 mod reader;
 mod rescue;

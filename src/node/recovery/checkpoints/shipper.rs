@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use super::capture::{ClusterSurvey, is_caught_up_with_quorum};
 use super::catalog::{CHANGES_SUFFIX, Origin, file_name, ids_in, new_id, parse_id, series_id, series_of};
-use super::destination::FileListing;
+use super::destination::{FileListing, PATIENCE};
 use super::encode::{encode, encrypt};
 use super::error::{CheckpointsError, Result};
 use super::merging::{SMALL_BYTES, ShippedFiles};
@@ -30,8 +30,6 @@ use crate::runtime::replica_lock::block_in_place;
 const SHIP_EVERY: Duration = Duration::from_millis(250);
 /// This long after a change, a member checks that the destination has it.
 const CHECK_AFTER: Duration = Duration::from_secs(2);
-/// Changes that wait for longer raise the alert. A request to the destination is then repeated.
-const PATIENCE: Duration = Duration::from_secs(10);
 /// A large file gets the time that it needs at 128 kbit/s.
 const BYTES_PER_S_MIN: u64 = 16_000;
 /// A check lists the files from this long before the node's last checkpoint.
@@ -275,11 +273,13 @@ impl Shipper<'_> {
                 start.extend_from_slice(piece);
             }
         });
+        let started = Instant::now();
         let bytes = self.upload(&mark.id, content.boxed(), raw_bytes).await?;
         let mut state = self.state.lock();
         // A check may have restarted the run meanwhile.
         if state.last.as_ref().map_or(&state.shipped_files.base, |last| &last.id) == &parent.id {
             state.shipped_files.push(&mark.id, bytes, &start);
+            state.shipped_files.on_upload_took(&mark.id, started.elapsed());
             state.last = Some(mark);
             state.needed = Some(state.shipped_files.base.clone());
             state.has_unshipped_changes = false;
@@ -298,6 +298,9 @@ impl Shipper<'_> {
     }
 
     async fn with_timeout<T>(&self, len: usize, work: impl Future<Output = Result<T>>) -> Result<T> {
+        if self.writer.destination.repeats_requests() {
+            return work.await;
+        }
         let limit = PATIENCE + Duration::from_secs(len as u64 / BYTES_PER_S_MIN);
         let late =
             |_| CheckpointsError::NoAnswer(format!("{} did not answer within {limit:?}", self.writer.destination));
@@ -391,8 +394,10 @@ impl Shipper<'_> {
         loop {
             let Some(merge) = self.state.lock().shipped_files.next_merge() else { return Ok(()) };
             let content = futures::stream::iter([merge.content.clone()]).boxed();
+            let started = Instant::now();
             let bytes = self.upload(&merge.replaced, content, merge.content.len()).await?;
             self.state.lock().shipped_files.on_merged(&merge, bytes);
+            self.state.lock().shipped_files.on_upload_took(&merge.replaced, started.elapsed());
             self.with_timeout(0, self.writer.destination.delete_changes(&merge.deleted)).await?;
         }
     }

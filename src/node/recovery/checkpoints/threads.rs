@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 
 /// The time limit for an operation on names, or for reading a piece of a file.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time limit for a write or a sync, as for S3.
+/// The time limit for a write or a sync.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 /// This many threads are enough to list the checkpoints twice at once. A blocked thread counts until it returns.
 const THREADS_MAX: usize = 32;
