@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 use folkmoot_client::{Body, Client, RequestOptions, WriteOptions};
 use folkmoot_contract::base::lock::FencingToken;
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{Consistency, Durability, Receipt};
 use folkmoot_core::document::field_path::{FieldPath, Step};
 use folkmoot_core::document::{Address, Edit};
@@ -144,17 +145,21 @@ pub async fn patch(args: PatchArgs, output: Output) -> Result<(), Error> {
 pub async fn incr(IncrArgs { write, field, by }: IncrArgs, output: Output) -> Result<(), Error> {
     let path = FieldPath::parse(&field).map_err(|error| Error::Usage(error.to_string()))?;
     let name = path.field().unwrap_or_default();
+    let as_name = format!("doc[{}]", Value::from(field.as_str()));
+    let as_name = shell::quote(&as_name);
     let increment = match path.steps() {
         [] => Edit::incr(name, by),
         [Step::Key(key)] => Edit::incr_key(name, key, by),
-        _ => return Err(Error::Usage(format!("a counter is a field, or a key of a field, and `{field}` lies deeper"))),
+        _ => {
+            return Err(Error::Usage(format!(
+                "a counter is a field, or a key of a field, and `{field}` lies deeper. For a \
+                 field with this name, write {as_name}"
+            )));
+        }
     };
     let (client, address, options) = write.open()?;
     if name != field && has_field(&client, &address, &field).await? {
-        let quoted = Value::from(field.as_str());
-        return Err(Error::Usage(format!(
-            "the document has a field named `{field}`: write doc[{quoted}] to count there"
-        )));
+        return Err(Error::Usage(format!("the document has a field named `{field}`: write {as_name} to count there")));
     }
     let options = WriteOptions { upsert: true, ..options };
     output.answer(client.documents().edit(&address, vec![increment], &options).await?, describe)
