@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::post;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::alerts::with_file;
@@ -158,6 +159,24 @@ async fn a_node_waits_as_long_as_a_service_asks() {
 async fn batches_shrink_until_they_fit_the_limit_of_the_endpoint() {
     let mut world = World::start(TEXTS / 2).await;
     world.write_texts().await;
+    world.until_all_texts_are_found().await;
+}
+
+#[tokio::test]
+async fn a_reload_sends_the_alerts_that_the_webhook_has_refused() {
+    let mut world = World::start(usize::MAX).await;
+    let refusal = Fault::Status(401);
+    world.begin_outage(refusal).await;
+    let node = &world.cluster[0];
+    node.http.shows("/v1/alerts", |list| list["webhook"]["failed"] == 2 && list["webhook"]["waiting"] == 0).await;
+    assert_eq!(world.webhook.arrivals(refusal).len(), 2, "one attempt for each alert");
+    world.webhook.recover();
+    node.signal(Signal::HUP);
+    world.until_firing(&[ALERTS[0]]).await;
+    node.http.shows("/v1/alerts", |list| list["webhook"]["waiting"] == 0).await;
+    assert!(world.received.lock().unwrap().iter().any(|it| it["kind"] == ALERTS[0] && it["state"] == "firing"));
+    // A wrong key is no fault of the texts either.
+    world.recover();
     world.until_all_texts_are_found().await;
 }
 
