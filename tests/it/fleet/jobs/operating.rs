@@ -104,7 +104,8 @@ async fn a_worker_serves_several_queues_except_those_that_are_paused() {
     assert!(cli(node, "task claim --queue a,c --worker ash --lease 1h").await.ok().starts_with("held\t"));
 
     let ambiguous = cli(node, "queue work x,y --until-empty -- cat").await;
-    assert!(ambiguous.code == Some(2) && ambiguous.stderr.contains(r"x\,y"), "{ambiguous:?}");
+    let advised = ambiguous.failed(2).split_once("write ").unwrap().1.split_once(". ").unwrap().0;
+    assert_eq!(shlex::split(advised).unwrap(), [r"x\,y"]);
     assert!(cli(node, r"queue work x\,y --until-empty --lease 1h -- cat").await.ok().starts_with("odd\t"));
 }
 
