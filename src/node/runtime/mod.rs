@@ -37,6 +37,7 @@ pub mod startup;
 pub(crate) mod stop;
 pub mod supervisor;
 pub mod trees;
+pub(crate) mod trust;
 pub(crate) mod watchdog;
 pub(crate) mod watchers;
 pub(crate) mod write_id;

@@ -232,7 +232,8 @@ async fn an_https_webhook_gets_the_alert_only_if_the_node_trusts_its_certificate
     cluster.launch(launch).await;
     let node = &cluster[0];
     node.http.shows("/v1/alerts", |list| list["webhook"]["last_error"].to_string().contains("peer certificate")).await;
-    fs::write(&trusted, certificate).unwrap();
+    // An editor on Windows has saved the file.
+    fs::write(&trusted, format!("\u{feff}{certificate}")).unwrap();
     node.http.shows("/v1/alerts", |list| list["webhook"]["delivered"] == 1).await;
     assert!(!node.stderr().contains(SECRET));
 }

@@ -14,6 +14,7 @@ use tokio::sync::{Mutex, MutexGuard, OnceCell, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::runtime::retry::{Backoff, Blame, CONNECT_TIMEOUT, Failure, PAUSE_MAX, PAUSE_MIN, REQUEST_TIMEOUT};
+use crate::runtime::trust::with_system_cas;
 
 /// Only the start of a text is sent. Small models read 256 to 512 tokens, and some servers refuse longer texts.
 const TEXT_BYTES_MAX: usize = 1_500;
@@ -287,7 +288,7 @@ fn new_client(url: &Url) -> reqwest::Result<Client> {
     let builder =
         Client::builder().connect_timeout(CONNECT_TIMEOUT).redirect(redirect::Policy::none()).user_agent("folkmoot");
     // A server without TLS is local. It needs no proxy, and the host may have no CAs.
-    if url.scheme() == "https" { builder.build() } else { builder.no_proxy().tls_certs_only([]).build() }
+    if url.scheme() == "https" { with_system_cas(builder) } else { builder.no_proxy().tls_certs_only([]).build() }
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use super::Services;
 use super::commands::{self, BackgroundProcesses};
 use super::handle::CheckSettings;
 use super::lookups::DnsLookups;
+use crate::runtime::trust::with_system_cas;
 
 /// The maximum number of addresses of one name that a check tries.
 const ADDRESSES_MAX: usize = 4;
@@ -257,7 +258,7 @@ async fn new_client(resolver: Resolver, tls: TlsMode) -> Result<Client, CheckOut
         // Only a client that verifies reads the CAs of the system. A host may have none.
         match tls {
             TlsMode::Off => builder.tls_certs_only([]).build(),
-            TlsMode::Verified => builder.build(),
+            TlsMode::Verified => with_system_cas(builder),
             TlsMode::Unverified => builder.tls_danger_accept_invalid_certs(true).build(),
         }
     };

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::settings::Webhook;
 use crate::monitoring::Monitor;
 use crate::runtime::retry::{Backoff, Blame, CONNECT_TIMEOUT, Failure, REQUEST_TIMEOUT};
+use crate::runtime::trust::with_system_cas;
 
 /// A notification has about 1 KB. If the queue is full, a notification is dropped.
 const QUEUE_MAX: usize = 256;
@@ -236,7 +237,7 @@ fn new_client(has_tls: bool) -> reqwest::Result<Client> {
     let builder = Client::builder().timeout(REQUEST_TIMEOUT).redirect(redirect::Policy::none());
     let builder = builder.connect_timeout(CONNECT_TIMEOUT).user_agent("folkmoot-alerts");
     // Only a client with TLS reads the CAs of the system. A host may have none.
-    if has_tls { builder.build() } else { builder.tls_certs_only([]).build() }
+    if has_tls { with_system_cas(builder) } else { builder.tls_certs_only([]).build() }
 }
 
 #[cfg(test)]
