@@ -107,8 +107,14 @@ impl Http {
         self.document(document).await["fields"].take()
     }
 
+    /// Leaves out the authors of siblings, which each node learns from its own history.
     pub async fn document(&self, document: &str) -> Value {
-        self.get(&format!("/v1/docs/{document}")).await.ok()
+        let mut document = self.get(&format!("/v1/docs/{document}")).await.ok();
+        let by_field = document["siblings"].as_object_mut().into_iter().flat_map(|it| it.values_mut());
+        for sibling in by_field.filter_map(Value::as_array_mut).flatten() {
+            sibling.as_object_mut().unwrap().remove("author");
+        }
+        document
     }
 
     /// The id and fields of every document of a collection.
