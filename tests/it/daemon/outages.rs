@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::alerts::with_file;
 use crate::harness::conflict::put_text;
-use crate::harness::faulty::{Fault, FaultyProxy};
+use crate::harness::faulty::{Fault, FaultyProxy, OUTAGES};
 use crate::harness::{Cluster, until};
 
 /// Covers a request that hangs until its time limit, and the pause after it. It is far below the ten minutes for which
@@ -184,7 +184,7 @@ async fn a_reload_sends_the_alerts_that_the_webhook_has_refused() {
 #[ignore = "slow"]
 async fn the_work_outlasts_services_that_refuse_limit_hang_and_answer_slowly() {
     let mut world = World::start(usize::MAX).await;
-    for fault in [Fault::Refuse, Fault::Status(500), Fault::Status(503), Fault::Limit(3), Fault::Hang] {
+    for fault in OUTAGES {
         world.begin_outage(fault).await;
         world.recover();
         world.end_outage().await;
