@@ -8,12 +8,13 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_system::pem;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
+use object_store::{Certificate, ClientOptions};
 use reqwest::Method;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -31,6 +32,8 @@ pub(super) struct Connector(pub Arc<ServiceHealth>);
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let options = options.clone().with_timeout_disabled().with_connect_timeout(CONNECT_TIMEOUT);
+        let overlooked = Certificate::from_pem_bundle(&pem::overlooked_cas())?;
+        let options = overlooked.into_iter().fold(options, ClientOptions::with_root_certificate);
         // The read timeout starts again with each piece of an answer, but not with each piece of a request.
         Ok(HttpClient::new(Transport {
             uploads: ReqwestConnector::default().connect(&options.clone().with_read_timeout_disabled())?,
