@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::harness::conflict::{ConflictCluster, EAST, MANUAL, WEST, id, put_text};
+use crate::harness::conflict::{ConflictCluster, EAST, MANUAL, WEST, id, put_text, without_authors};
 use crate::harness::{Cluster, LIMIT, run};
 
 /// Starts three nodes with a conflict in each of these documents: the west wrote 9, and then the east wrote 3.
@@ -85,7 +85,8 @@ async fn an_id_can_be_shortened_and_a_resolved_conflict_reports_its_outcome() {
     world.both(&[("things/1", json!({ "f": "a" }), json!({ "f": "b" }))]).await;
     let conflict = world.conflict("things/1").await;
     let short = &id(&conflict)[..6];
-    assert_eq!(as_in_api(world.cli(&["--json", "conflicts", "show", short]).await.json()), conflict);
+    let shown = world.cli(&["--json", "conflicts", "show", short]).await.json();
+    assert_eq!(without_authors(as_in_api(shown)), conflict);
     assert!(world.cli(&["conflicts", "show", &short[..3]]).await.failed(2).contains("at least 4"));
     world.cli(&["conflicts", "resolve", short, "--value", "c", "--by", "ada"]).await.ok();
     world.0.agree().await;

@@ -87,14 +87,18 @@ impl ConflictCluster {
     }
 }
 
-/// Leaves out the authors. They come from each node's history, which follows a catch-up a little later.
+/// Each conflict comes [`without_authors`].
 pub async fn listed(http: &Http, query: &str) -> Vec<Value> {
     let page = http.get(&format!("/v1/conflicts?limit=1000{query}")).await.ok();
-    let mut listed = page["items"].as_array().unwrap().clone();
-    for sibling in listed.iter_mut().filter_map(|it| it.get_mut("siblings")?.as_array_mut()).flatten() {
+    page["items"].as_array().unwrap().iter().cloned().map(without_authors).collect()
+}
+
+/// The authors come from each node's history, which follows a catch-up a little later.
+pub fn without_authors(mut conflict: Value) -> Value {
+    for sibling in conflict.get_mut("siblings").and_then(Value::as_array_mut).into_iter().flatten() {
         sibling.as_object_mut().unwrap().remove("author");
     }
-    listed
+    conflict
 }
 
 pub async fn put_text(http: &Http, path: &str, text: &str) -> Reply {
