@@ -301,6 +301,7 @@ impl Alerts {
         }
         sample.conditions.extend(inner.io.history.alert_conditions(&inner.watchdog));
         sample.conditions.extend(inner.rewrites.alert_condition());
+        sample.conditions.extend(self.alerting().webhook_queue.alert_condition());
         sample.conditions.extend(self.alerting().resolver_faults.alert_conditions());
         (sample, replica.cluster())
     }
