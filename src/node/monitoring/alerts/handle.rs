@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::base::shell;
 use folkmoot_contract::{AlertList, AlertNotification, AlertRules, AlertSeverity, AlertState, AlertView};
 use folkmoot_core::clock::{ClusterId, Millis};
 use folkmoot_core::conflict::Conflict;
@@ -129,7 +130,7 @@ impl SharedAlerts {
             severity: AlertSeverity::Warning,
             at: now.wall_ms,
             text: format!("a conflict of {document} has waited for a decision for {}", Millis(after_ms)),
-            advice: format!("Read it with `folkmoot conflicts show {id}`, and resolve it"),
+            advice: format!("Read it with `folkmoot conflicts show {}`, and resolve it", shell::operand(id.as_str())),
             runbook: "docs/data/conflicts.md#resolve-a-conflict".to_owned(),
             details: details.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
             ..AlertView::default()
