@@ -45,7 +45,8 @@ impl Bucket {
         // This fails if the program has already chosen a provider, which is fine.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let wrong = |error: object_store::Error| format!("{error}; check the AWS_* variables");
-        let from_env = AmazonS3Builder::from_env().with_bucket_name(bucket);
+        let from_env =
+            AmazonS3Builder::from_env().with_bucket_name(bucket).with_http_connector(transport::PlainConnector);
         // Somebody who has forgotten the keys should not wait a minute for an instance role that does not exist.
         let impatient = from_env.clone().with_retry(RetryConfig { max_retries: 3, ..RetryConfig::default() });
         let health = Arc::new(ServiceHealth::default());

@@ -26,18 +26,28 @@ const HEDGE_FOR: Duration = Duration::from_secs(600);
 /// After that, the upload itself still gets the time that it needs at 32 kbit/s.
 const BYTES_PER_S_MIN: u64 = 4_000;
 
+/// The library's own client, with all CAs in `$SSL_CERT_FILE`.
+#[derive(Debug)]
+pub(super) struct PlainConnector;
+
+impl HttpConnector for PlainConnector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let overlooked = Certificate::from_pem_bundle(&pem::overlooked_cas())?;
+        let options = overlooked.into_iter().fold(options.clone(), ClientOptions::with_root_certificate);
+        ReqwestConnector::default().connect(&options)
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Connector(pub Arc<ServiceHealth>);
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let options = options.clone().with_timeout_disabled().with_connect_timeout(CONNECT_TIMEOUT);
-        let overlooked = Certificate::from_pem_bundle(&pem::overlooked_cas())?;
-        let options = overlooked.into_iter().fold(options, ClientOptions::with_root_certificate);
         // The read timeout starts again with each piece of an answer, but not with each piece of a request.
         Ok(HttpClient::new(Transport {
-            uploads: ReqwestConnector::default().connect(&options.clone().with_read_timeout_disabled())?,
-            others: ReqwestConnector::default().connect(&options.with_read_timeout(REQUEST_TIMEOUT))?,
+            uploads: PlainConnector.connect(&options.clone().with_read_timeout_disabled())?,
+            others: PlainConnector.connect(&options.with_read_timeout(REQUEST_TIMEOUT))?,
             health: self.0.clone(),
         }))
     }
