@@ -296,7 +296,9 @@ async fn print(
             break;
         }
     }
-    output.table(table.if_empty("no records"))
+    let nothing =
+        if selected.is_some() { "no records: `folkmoot history` lists ordinary writes" } else { "no records" };
+    output.table(table.if_empty(nothing))
 }
 
 fn cells(Event { record, text, .. }: &Event) -> [String; 4] {

@@ -19,7 +19,10 @@ pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
     if let Some(checkpoints) = &view.checkpoints {
         let age = checkpoints.last.as_ref().map_or("none yet".to_owned(), |last| format!("{} ago", ago(last.at)));
         output.line(format!("last verified checkpoint: {age}, in {}", checkpoints.destination))?;
-        checkpoints.shipper.iter().try_for_each(|name| output.line(format!("{name} ships the later changes there")))?;
+        if let Some(name) = &checkpoints.shipper {
+            // An outage does not change who the shipper is. The alert `checkpoint_failed` tells of that.
+            output.line(format!("{name} is in charge of shipping the later changes there"))?;
+        }
     }
     output.line(Block::from(members(&view.members)))?;
     if let Some(gate) = view.gate.as_ref().filter(|gate| !gate.open) {

@@ -175,7 +175,7 @@ pub static BUILT_INS: [BuiltInAlert; 50] = [
     // A server needs some time to restart and to load its model.
     state("embeddings_failed", Warning, Work, "The embeddings endpoint of this node does not work")
         .after(30)
-        .advise("Start its server, or correct the setting `embeddings`. The node then adds the missing vectors"),
+        .advise("Start its server, raise its limit, or correct the setting `embeddings`. Missing vectors then follow"),
     state("webhook_failed", Warning, Work, "This node cannot send its alerts to the webhook")
         .after(30)
         .advise("Start its server, or correct `webhook` in the `alerts_file`. Then reload the node"),

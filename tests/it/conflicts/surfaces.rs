@@ -232,7 +232,7 @@ async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_
     let short = world.cli(&["timeline", "--conflict", &id[..6], "--json"]).await;
     assert!(!short.ok().is_empty() && short.stdout.lines().all(|line| line.contains(&id)), "{short:?}");
     let nothing = world.cli(&["timeline", "--document", "machines/none"]).await;
-    assert_eq!((nothing.ok(), nothing.stderr.trim()), ("", "no records"));
+    assert_eq!((nothing.ok(), nothing.stderr.trim()), ("", "no records: `folkmoot history` lists ordinary writes"));
 
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
