@@ -32,11 +32,10 @@ pub(super) struct ChunkSource {
     /// The pieces of this cell come before the documents.
     large: Option<LargeCell>,
     filter: CellFilter,
-    /// The size of the documents in memory: of all, and of those that are done.
+    /// The size in memory of the cells to send: of all, and of those that are done. Whole documents would give a wrong
+    /// estimate of the rest, and the receiver would then leave a good peer just before the end.
     total_bytes: usize,
     done_bytes: usize,
-    /// The size of the cells before `from`.
-    begun_bytes: usize,
     sent_bytes: usize,
 }
 
@@ -46,10 +45,6 @@ pub(super) struct ChunkSource {
 pub(super) struct SortedDocuments(VecDeque<NamedDocument>);
 
 impl SortedDocuments {
-    fn bytes(&self) -> usize {
-        self.0.iter().map(|(_, document)| document.bytes()).sum()
-    }
-
     pub fn cost(&self) -> usize {
         count_visits(self.0.len());
         self.0.iter().map(|(_, document)| cost_of(document)).sum()
@@ -132,6 +127,12 @@ impl CellFilter {
         self.is_all || cell.entries().any(|entry| !self.clock.covers(entry.dot))
     }
 
+    /// The size in memory of the group's chosen cells.
+    fn chosen_bytes(&self, group: &SortedDocuments) -> usize {
+        let cells = group.0.iter().flat_map(|(name, document)| document.cells().map(move |cell| (name, cell)));
+        cells.filter(|(name, cell)| self.has(name, *cell)).map(|(_, cell)| size_of_cell(cell)).sum()
+    }
+
     /// Calls `each` with the document, the key and the hash of every item in the group.
     fn each_item(
         &self,
@@ -160,6 +161,10 @@ impl CellFilter {
     }
 }
 
+fn size_of_cell(cell: CellRef<'_>) -> usize {
+    cell.key.len() + cell.packed.len()
+}
+
 impl ChunkSource {
     /// `clock` is the receiver's clock. `is_all`: also send the cells that it covers.
     pub fn new(clock: Clock, is_all: bool) -> Self {
@@ -171,7 +176,6 @@ impl ChunkSource {
             filter: CellFilter { clock, is_all, until: CellName::default(), wanted: BTreeSet::new() },
             total_bytes: 0,
             done_bytes: 0,
-            begun_bytes: 0,
             sent_bytes: 0,
         }
     }
@@ -183,7 +187,7 @@ impl ChunkSource {
     }
 
     fn put(&mut self, group: SortedDocuments) {
-        self.total_bytes += group.bytes();
+        self.total_bytes += self.filter.chosen_bytes(&group);
         self.groups.extend((!group.0.is_empty()).then_some(group));
     }
 
@@ -282,7 +286,7 @@ impl ChunkSource {
         let piece = self.large.as_mut().filter(|_| cells.is_empty()).map(|large| large.next_piece(chunk_bytes));
         let (piece, body) = piece.map_or((None, cells), |(piece, body)| (Some(piece), body));
         self.large.take_if(|large| large.left_bytes() == 0);
-        let passed = self.done_bytes + self.begun_bytes;
+        let passed = self.done_bytes;
         let left = self.total_bytes.saturating_sub(passed) as u128 * self.sent_bytes as u128 / passed.max(1) as u128;
         let left = if self.groups.is_empty() { 0 } else { (left as u64).max(1) };
         Chunk { body, piece, left_bytes: left + self.large.as_ref().map_or(0, LargeCell::left_bytes) as u64 }
@@ -300,18 +304,16 @@ impl ChunkSource {
                     self.from = cell.key.to_vec();
                     break 'chunk;
                 }
-                self.begun_bytes += cell.key.len() + cell.packed.len();
                 if !self.filter.has(name, cell) {
                     continue;
                 }
+                self.done_bytes += size_of_cell(cell);
                 if LargeCell::is_needed(cell, clock, chunk_bytes) {
                     self.large = Some(LargeCell::new(name, cell, clock, replicas));
                 } else {
                     chunk.push(name, cell);
                 }
             }
-            self.done_bytes += document.bytes();
-            self.begun_bytes = 0;
             count_visits(1);
             if group.0.len() > 1 {
                 group.0.pop_front();

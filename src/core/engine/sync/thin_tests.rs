@@ -16,6 +16,10 @@ fn half_way(informed: &[usize], others: &[usize]) -> TestCluster {
     world.put(0, "things/old", json!({"text": ""}));
     world.settle();
     world.partition(informed, others);
+    send_half(world)
+}
+
+fn send_half(mut world: TestCluster) -> TestCluster {
     for n in 0..DOCUMENTS {
         world.put(0, &format!("things/{n:03}"), json!({"text": "x".repeat(1_000)}));
     }
@@ -123,7 +127,20 @@ fn a_large_value_arrives_although_no_link_lives_long_enough_for_it() {
 
 #[test]
 fn the_estimate_of_the_rest_is_close() {
-    let mut world = half_way(&[0, 1], &[2]);
+    assert_estimate_is_close(half_way(&[0, 1], &[2]));
+}
+
+#[test]
+fn the_estimate_of_the_rest_leaves_out_the_values_that_the_receiver_has() {
+    let mut world = TestCluster::new(3);
+    (0..10).for_each(|n| world.put(0, &format!("vms/{n}"), json!({"text": "x".repeat(30_000), "state": "on"})));
+    world.settle();
+    world.partition(&[0, 1], &[2]);
+    (0..10).for_each(|n| world.set(0, &format!("vms/{n}"), "state", "off"));
+    assert_estimate_is_close(send_half(world));
+}
+
+fn assert_estimate_is_close(mut world: TestCluster) {
     let progress = world.replica(2).sync().puller().progress(world.now).unwrap();
     let before = world.replica(2).statistics();
     world.drain_wires();
