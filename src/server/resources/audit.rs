@@ -9,6 +9,7 @@ use folkmoot_core::history::audit::patterns::Patterns;
 use folkmoot_core::history::audit::{ImportError, Imported, Query, RecordLine, Report, SignedHead, Window};
 use folkmoot_node::{AuditError, Node};
 
+use super::history::{TIME_BYTES_MAX, ZONE, moment};
 use crate::http::body::JSON_LINES;
 use crate::http::openapi::TEXT;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw, with_clock};
@@ -27,20 +28,24 @@ static ACTOR: Parameter = Parameter::text("actor", 256, "Only actions of this pe
 static HOST: Parameter = Parameter::text("host", 256, "Only records about the member or worker with this name.");
 static SINCE: Parameter = Parameter::number("since_ms", "Only records since this time, in milliseconds since 1970.");
 static UNTIL: Parameter = Parameter::number("until_ms", "Only records before this time, in milliseconds since 1970.");
+static FROM: Parameter = Parameter::text("from", TIME_BYTES_MAX, "Replaces `since_ms` with a time such as `-2h`.");
+static TO: Parameter = Parameter::text("to", TIME_BYTES_MAX, "Replaces `until_ms` with a time such as `-2h`.");
 static NEWEST: Parameter = Parameter::flag("newest", "List the newest records first.");
 static AFTER: Parameter = Parameter::number("after", "Continue here: the `next` of the previous page.");
 static NODE: Parameter =
     Parameter::text("node", 64, "The id of another node. Use its imported audit instead of this node's own.");
 
-static QUERY: &[&Parameter] =
-    &[&NODE, &CONFLICT, &DOCUMENT, &PREFIX, &FIELD, &KIND, &ACTOR, &HOST, &SINCE, &UNTIL, &NEWEST, &AFTER, &LIMIT];
+static QUERY: &[&Parameter] = &[
+    &NODE, &CONFLICT, &DOCUMENT, &PREFIX, &FIELD, &KIND, &ACTOR, &HOST, &SINCE, &UNTIL, &FROM, &TO, &ZONE, &NEWEST,
+    &AFTER, &LIMIT,
+];
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/audit", "readAudit", read)
         .needs(Role::Read, Subject::Cluster)
         .description("Lists audit records, in the order in which this node wrote them.")
         .takes(QUERY)
-        .problems(&[Kind::NotFound]);
+        .problems(&[Kind::NotFound, Kind::BadTime, Kind::NoHistory]);
     api.on("GET /v1/audit/verify", "verifyAudit", verify)
         .for_admins()
         .description(
@@ -151,6 +156,11 @@ fn document(req: &ApiRequest) -> Result<Option<String>, Problem> {
     Ok(Some(name.to_owned()))
 }
 
+async fn wall_ms(req: &ApiRequest, parameter: &Parameter) -> Result<Option<u64>, Problem> {
+    let Some(moment) = moment(req, parameter)? else { return Ok(None) };
+    Ok(Some(req.node.history().time_of(&moment).await?.ms()))
+}
+
 async fn query(req: &ApiRequest) -> Result<Query, Problem> {
     let text = |parameter| req.params.text(parameter).map(str::to_owned);
     let kinds = req.params.text(&KIND).unwrap_or_default().split(',').map(str::trim).filter(|name| !name.is_empty());
@@ -164,8 +174,8 @@ async fn query(req: &ApiRequest) -> Result<Query, Problem> {
         kinds,
         actor: text(&ACTOR),
         host: text(&HOST),
-        from_ms: req.params.integer(&SINCE),
-        until_ms: req.params.integer(&UNTIL),
+        from_ms: wall_ms(req, &FROM).await?.or(req.params.integer(&SINCE)),
+        until_ms: wall_ms(req, &TO).await?.or(req.params.integer(&UNTIL)),
         newest_first: req.params.flag(&NEWEST),
         limit: req.params.limit(),
         cursor: req.params.integer(&AFTER),

@@ -6,7 +6,7 @@ use folkmoot_contract::{
 };
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use folkmoot_core::history::archive::Selection;
-use folkmoot_node::data::past::{Moment, PastError, PastPage, parse_selection};
+use folkmoot_node::data::past::{Moment, PastError, PastPage, parse_selection, typed_time};
 use serde_json::json;
 
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
@@ -27,6 +27,12 @@ pub(crate) static AT: Parameter = Parameter::text(
 );
 static FROM: Parameter = Parameter::text("from", TIME_BYTES_MAX, "The first time, written like `at`. Required.");
 static TO: Parameter = Parameter::text("to", TIME_BYTES_MAX, "The second time, written like `at` (default `now`).");
+pub(crate) static ZONE: Parameter = Parameter::text(
+    "zone",
+    100,
+    "The time zone of the user, such as `Europe/Berlin` or `+01:00`, or several of which the node takes the first that \
+     it knows. With it, a time can have each form that the commands take, such as `14:03`, `yesterday` or `2h ago`.",
+);
 static BEFORE: Parameter =
     Parameter::text("before", TIME_BYTES_MAX, "Only versions before this time: the `next` of the previous page.");
 static AFTER: Parameter =
@@ -59,7 +65,7 @@ pub(crate) fn operations(api: &mut Operations) {
             "Lists the changes of documents since a time, the newest first, each with the node that wrote it. System \
              documents, workers, services and capacity appear only if `documents` names their collection.",
         )
-        .takes(&[&DOCUMENTS, &FROM, &AFTER_CHANGE, &LIMIT])
+        .takes(&[&DOCUMENTS, &FROM, &ZONE, &AFTER_CHANGE, &LIMIT])
         .problems(OF_THE_PAST);
     api.on("GET /v1/horizon", "readHorizon", horizon).needs(Role::Read, Subject::Nothing).description(
         "Tells up to which time this node has the writes of all members. Before you delete data that looks unused, \
@@ -83,7 +89,13 @@ async fn horizon(req: ApiRequest) -> HandlerResult<Horizon> {
 }
 
 pub(crate) fn moment(req: &ApiRequest, parameter: &Parameter) -> HandlerResult<Option<Moment>> {
-    Ok(req.params.text(parameter).map(str::parse::<Moment>).transpose().map_err(PastError::from)?)
+    let Some(text) = req.params.text(parameter) else { return Ok(None) };
+    let text = match req.params.text(&ZONE) {
+        Some(zones) => typed_time::resolve(text.trim(), || typed_time::first_known_zone(zones))
+            .map_err(|cause| Problem::new(Kind::BadTime, cause))?,
+        None => text.to_owned(),
+    };
+    Ok(Some(text.parse::<Moment>().map_err(PastError::from)?))
 }
 
 pub(crate) async fn read(req: &ApiRequest, at: &Moment) -> HandlerResult {

@@ -1,6 +1,7 @@
 //! Reads past states of documents from the archive, and writes them back.
 //!
-//! `moment` turns the user's words for a time into a stamp. `state` reads the documents at a moment, and `diff`
+//! `typed_time` and `moment` turn the user's words for a time into a stamp.
+//! `state` reads the documents at a moment, and `diff`
 //! compares two states. `future_stamps` finds writes whose stamps are wrong. `versions` follows the changes through
 //! time. `request` checks a restore, `target` decides how far a document can go back, and `restore` writes the result.
 //! All reads use today's schemas and policies. `recent` lists the latest changes of all documents, and
@@ -21,6 +22,7 @@ mod state;
 mod target;
 #[cfg(test)]
 pub(crate) mod tests;
+pub mod typed_time;
 mod versions;
 mod view;
 
