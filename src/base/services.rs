@@ -227,9 +227,14 @@ pub struct LastCheck {
     pub took_ms: u64,
     /// How the check ended.
     pub answer: Answer,
-    /// True if the node has checked at each interval since then, with the same result. It reports only changes.
+    /// True if the node has checked at each interval since then, with the same result. It reports only changes, which
+    /// include each further failure.
     #[serde(default)]
     pub repeats: bool,
+    /// How long the checks have been passing, failing or blocked, on whichever node. Unless the check `repeats`, this
+    /// time ends with the report.
+    #[serde(default)]
+    pub streak_ms: u64,
 }
 
 impl Service {

@@ -15,6 +15,7 @@ use jiff::Timestamp;
 
 use crate::instance::{self, InstanceChoice};
 use crate::shared_args::RemoteArgs;
+use crate::status::span;
 
 /// `service add` waits at most this long for the first check, so that it can show a wrong definition at once.
 const FIRST_CHECK_WAIT: Duration = Duration::from_secs(1);
@@ -433,13 +434,18 @@ fn health(service: &Service) -> String {
 }
 
 fn last(check: Option<&LastCheck>) -> String {
-    let Some(LastCheck { node, age_ms, took_ms, answer, repeats, .. }) = check else { return "none yet".to_owned() };
+    let Some(LastCheck { node, age_ms, took_ms, answer, repeats, streak_ms, .. }) = check else {
+        return "none yet".to_owned();
+    };
     let has_run = !matches!(answer.outcome, CheckOutcome::Forbidden | CheckOutcome::UnknownCommand);
     let took = if has_run { format!(" after {took_ms} ms") } else { String::new() };
-    match repeats {
-        true => format!("{answer}{took} on {node}, unchanged for {} s", age_ms / 1_000),
-        false => format!("{answer}{took}, {} s ago on {node}", age_ms / 1_000),
+    if !repeats {
+        return format!("{answer}{took}, {} ago on {node}", span(age_ms / 1_000));
     }
+    // The cause of the failures may have changed meanwhile.
+    let streak =
+        if answer.outcome == CheckOutcome::Passed || answer.outcome.is_blocked() { "unchanged" } else { "failing" };
+    format!("{answer}{took} on {node}, {streak} for {}", span(streak_ms / 1_000))
 }
 
 fn details(ServiceStatus { service, available }: &ServiceStatus) -> Table {

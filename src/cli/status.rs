@@ -144,7 +144,7 @@ pub(super) fn ago(at_ms: u64) -> String {
     span((Timestamp::now().as_millisecond() as u64).saturating_sub(at_ms) / 1_000)
 }
 
-fn span(seconds: u64) -> String {
+pub(super) fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7_200 => format!("{} min", seconds / 60),

@@ -48,9 +48,20 @@ pub(super) struct HealthReport {
     /// runs, can be reached and can write.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stands: bool,
+    /// How long the checks had been passing, failing or blocked when this report was written. It is a duration and not
+    /// a time, so that a node with another clock can continue it.
+    #[serde(default)]
+    pub streak_ms: u64,
 }
 
 impl HealthReport {
+    /// True if both checks have passed, failed or were blocked. It does not matter whether a failure is confirmed,
+    /// because a takeover would otherwise look like a change of the service.
+    fn has_same_verdict(&self, other: &Self) -> bool {
+        let verdict = |it: &Self| if it.health == Health::Unconfirmed { Health::Failing } else { it.health };
+        verdict(self) == verdict(other)
+    }
+
     /// True if both say the same about the service.
     fn has_same_status(&self, other: &Self) -> bool {
         let content = |it: &Self| {
@@ -87,10 +98,11 @@ pub fn read_service(replica: &Replica, address: &Address, now: Now) -> Result<Se
         lacks_recovery: shown.is_some_and(|(_, report, _)| report.lacks_recovery),
         failures: breaker.failures,
         backoff_ms: (breaker.state == BreakerState::Open).then_some(breaker.wait_ms),
-        last_check: shown.map(|(node, HealthReport { at_ms, took_ms, answer, .. }, age_ms)| {
+        last_check: shown.map(|(node, HealthReport { at_ms, took_ms, answer, streak_ms, .. }, age_ms)| {
             let standing = record.standing.get(node).filter(|(writer, _)| replica.membership().is_live(writer));
             let (age_ms, repeats) = standing.map_or((age_ms, false), |(_, age_ms)| (*age_ms, true));
-            LastCheck { node: node.to_owned(), at_ms, age_ms, took_ms, answer, repeats }
+            let streak_ms = if repeats { record.streak_ms(node) } else { streak_ms };
+            LastCheck { node: node.to_owned(), at_ms, age_ms, took_ms, answer, repeats, streak_ms }
         }),
         spec: record.spec.clone(),
     })
@@ -135,8 +147,17 @@ impl ServiceRecord {
 
     /// The edit that retracts the standing report of this process, so that the report becomes stale with age.
     pub fn plan_retraction(&self, replica: &Replica) -> Option<Edit> {
-        let value = json!(HealthReport { stands: false, ..self.own_standing_report(replica)? });
-        Some(Edit::SetKey { field: REPORTS.into(), key: replica.config().name.clone(), value })
+        let me = &replica.config().name;
+        let own = self.own_standing_report(replica)?;
+        let value = json!(HealthReport { stands: false, streak_ms: self.streak_ms(me), ..own });
+        Some(Edit::SetKey { field: REPORTS.into(), key: me.clone(), value })
+    }
+
+    /// The streak in a node's report, continued until now.
+    fn streak_ms(&self, node: &str) -> u64 {
+        let Some((report, age_ms)) = self.reports.get(node) else { return 0 };
+        let written_ms = self.standing.get(node).map_or(*age_ms, |(_, age_ms)| *age_ms);
+        report.streak_ms.saturating_add(written_ms)
     }
 
     /// Ranks the nodes that check a service at the same time: the lowest rank wins. A clear result comes before an
@@ -166,8 +187,13 @@ impl ServiceRecord {
         let old =
             map_entries(replica, &self.address, REPORTS).into_iter().filter(|(key, _)| key != node && !is_fresh(key));
         let n = self.reports.values().map(|(report, _)| report.n).max().unwrap_or_default().saturating_add(1);
-        let report = HealthReport { n, stands: true, ..report };
-        let is_new = !self.own_standing_report(replica).is_some_and(|own| own.has_same_status(&report));
+        let standing = self.own_standing_report(replica);
+        // After a restart or a takeover, the streak continues from the report that readers see.
+        let shown = self.effective_report().map(|(writer, shown, _)| (writer, shown));
+        let previous = standing.map(|own| (node, own)).or(shown).filter(|(_, it)| it.has_same_verdict(&report));
+        let streak_ms = previous.map_or(0, |(writer, _)| self.streak_ms(writer));
+        let report = HealthReport { n, stands: true, streak_ms, ..report };
+        let is_new = !standing.is_some_and(|own| own.has_same_status(&report));
         let own = is_new.then(|| Edit::SetKey { field: REPORTS.into(), key: node.to_owned(), value: json!(report) });
         old.map(|(key, _)| Edit::UnsetKey { field: REPORTS.into(), key }).chain(own).collect()
     }

@@ -187,13 +187,19 @@ impl ServiceWatcher {
         duty.events.extend(health_event(old_health, health).map(|kind| event(kind, Some(answer), None)));
         let backoff_ms = (breaker.state == BreakerState::Open).then_some(breaker.wait_ms);
         duty.events.extend(breaker_event(old_state, breaker.state).map(|kind| event(kind, None, backoff_ms)));
-        let is_new = !duty.has_passed && self.record.reports.values().all(|(report, _)| report.is_new);
-        let subject = subject_hash(spec);
-        let at_ms = now.wall_ms;
-        let lacks_recovery = false;
-        let stands = false;
-        let report =
-            HealthReport { n: 0, subject, at_ms, took_ms, answer, health, breaker, is_new, lacks_recovery, stands };
+        let report = HealthReport {
+            n: 0,
+            subject: subject_hash(spec),
+            at_ms: now.wall_ms,
+            took_ms,
+            answer,
+            health,
+            breaker,
+            is_new: !duty.has_passed && self.record.reports.values().all(|(report, _)| report.is_new),
+            lacks_recovery: false,
+            stands: false,
+            streak_ms: 0,
+        };
         duty.published = Some(report);
         duty.reported_ms = now.mono_ms();
         Some((report, std::mem::take(&mut duty.events)))

@@ -1,6 +1,6 @@
 //! Faults of the checking node, and writers that misbehave. None of them may change the status of a healthy service.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::{sleep, timeout};
 
 use super::{Mock, add, all_show, cluster_with, events, lines};
-use crate::harness::{LIMIT, eventually, free_port, process, stays};
+use crate::harness::{Cluster, LIMIT, eventually, free_port, process, stays};
 
 #[tokio::test]
 async fn a_standby_takes_over_an_http_check_and_gives_it_back() {
@@ -32,6 +32,33 @@ async fn a_standby_takes_over_an_http_check_and_gives_it_back() {
     all_show(&cluster, "web", |it| it["available"] == true && it["last_check"]["node"] == "node-0").await;
     let reports = async || standby.fields("services/web").await["health_reports"].clone();
     eventually("the end of the standby's reports", reports, |reports| reports.get("node-1").is_none()).await;
+}
+
+#[tokio::test]
+async fn the_time_for_which_a_service_has_failed_survives_a_restart_and_ends_with_a_pass() {
+    let mut cluster = Cluster::start_on(&["redb"]).await;
+    cluster.launch(cluster.next("memory").with("--vote=off")).await;
+    cluster.all_joined().await;
+    let web = Mock::start(free_port(), &[500, 503]).await;
+    let streak_ms = |it: &Value| it["last_check"]["streak_ms"].as_u64().unwrap_or_default();
+    let began = Instant::now();
+    add(&cluster[0], "web", json!({ "check": { "http": web.url() }, "interval_ms": 100 })).await;
+    // Each of these failures replaces the report.
+    all_show(&cluster, "web", |it| it["failures"].as_u64() > Some(20)).await;
+    let before_ms = streak_ms(&cluster[1].http.get("/v1/services/web").await.ok());
+    assert!((1_500..=began.elapsed().as_millis() as u64).contains(&before_ms), "{before_ms} ms");
+
+    cluster.restart(0).await;
+    web.answer(502);
+    all_show(&cluster, "web", |it| it["last_check"]["answer"]["code"] == 502).await;
+    let after_ms = streak_ms(&cluster[1].http.get("/v1/services/web").await.ok());
+    assert!(after_ms >= before_ms, "{before_ms} ms, and then {after_ms} ms");
+
+    let recovered = Instant::now();
+    web.answer(200);
+    all_show(&cluster, "web", |it| it["health"] == "healthy").await;
+    let passing_ms = streak_ms(&cluster[1].http.get("/v1/services/web").await.ok());
+    assert!(passing_ms <= recovered.elapsed().as_millis() as u64 + 200, "{passing_ms} ms");
 }
 
 #[tokio::test]
