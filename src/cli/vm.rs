@@ -6,7 +6,9 @@ use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use folkmoot_client::Client;
 use folkmoot_contract::base::shell;
 use folkmoot_contract::base::vms::report_stop_command;
-use folkmoot_contract::{Vm, VmDisk, VmFailover, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
+use folkmoot_contract::{
+    Vm, VmDisk, VmFailover, VmFault, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped,
+};
 use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_fleet::vms::{FailoverMode, Migration, Stray, VmError, VmSpec};
 use folkmoot_terminal::exit::Error;
@@ -341,10 +343,11 @@ fn cells(vm: &Vm) -> [String; 4] {
     let lease = (vm.lease == Some(LeaseState::Unknown)).then_some("lease unknown");
     let kept = vm.keep_stopped.then_some(if vm.host.is_some() { "stopping" } else { "kept stopped" });
     let is_lost = vm.unreachable_hosts.iter().any(|host| !vm.unconfirmed.contains_key(host));
-    let manual = if is_lost { "manual failover, host UNREACHABLE" } else { "manual failover" };
-    let manual = Some(manual).filter(|_| !vm.failover.is_auto());
+    let lost = is_lost.then_some("host UNREACHABLE");
+    let manual = (!vm.failover.is_auto()).then_some("manual failover");
+    let down = (vm.fault == Some(VmFault::Down)).then_some("DOWN");
     let pin = vm.pinned_to.as_ref().map(|worker| format!("pinned to {worker}"));
-    let notes = [vm.split.then_some("SPLIT"), kept, manual, pin.as_deref(), lease].into_iter().flatten();
+    let notes = [vm.split.then_some("SPLIT"), down, kept, manual, lost, pin.as_deref(), lease].into_iter().flatten();
     let crashes = vm.crashes.iter().map(|crashes| format!("crashed {} times", crashes.count));
     let strays = vm.strays.keys().map(|worker| format!("OUT OF CONTROL on {worker}"));
     let notes = Vec::from_iter(strays.chain(notes.map(str::to_owned)).chain(crashes).chain(unconfirmed(vm)));

@@ -263,8 +263,11 @@ pub struct Vm {
     pub unconfirmed: BTreeMap<String, Option<u64>>,
     /// The workers in `host` and `running_on` whose node is unreachable, or whose heartbeat has expired.
     pub unreachable_hosts: BTreeSet<String>,
-    /// The most urgent fact about the VM.
+    /// The most urgent fact about the power of the VM and about its hosts.
     pub condition: VmCondition,
+    /// Set if the VM has a fault that is more urgent than its `condition`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<VmFault>,
     /// The fields that may be out of date, because this node reaches no quorum.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stale: Vec<String>,
@@ -308,11 +311,38 @@ impl VmCondition {
     }
 }
 
+/// What keeps a VM from running as it should. If the fault lasts, it raises the alert `vm_stray`, `vm_crashing` or
+/// `vm_down`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum VmFault {
+    /// The VM may run where no supervisor controls it. See `strays`.
+    Stray,
+    /// The VM keeps crashing, or stays stopped because of its crashes. See `crashes`.
+    Crashing,
+    /// The VM should run, but no worker has it, or its hypervisor has paused it.
+    Down,
+}
+
+impl VmFault {
+    /// The spelling in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Stray => "stray",
+            Self::Crashing => "crashing",
+            Self::Down => "down",
+        }
+    }
+}
+
 /// The state of all VMs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct VmSummary {
-    /// The number of VMs in each condition that occurs.
+    /// The number of VMs in each condition that occurs, without those in `faults`.
     pub counts: BTreeMap<VmCondition, u64>,
-    /// Up to 5 VMs that are split, expired or unreachable, in this order.
+    /// The number of VMs with each fault that occurs.
+    #[serde(default)]
+    pub faults: BTreeMap<VmFault, u64>,
+    /// Up to 5 VMs that are split, expired or unreachable, or have a fault. The most urgent comes first.
     pub failing: Vec<Vm>,
 }

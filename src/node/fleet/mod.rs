@@ -20,7 +20,7 @@ mod standbys;
 mod task_waits;
 pub mod tasks;
 pub(crate) mod unfit_tasks;
-mod vm_status;
+pub(crate) mod vm_status;
 pub(crate) mod vms;
 mod worker_figures;
 pub(crate) mod workers;

@@ -4,7 +4,7 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_contract::{Vm, VmCondition, VmState, VmSummary};
+use folkmoot_contract::{Vm, VmCondition, VmFault, VmState, VmSummary};
 use folkmoot_fleet::presence::PresenceFields;
 use folkmoot_fleet::vms::Power;
 use folkmoot_fleet::{Host, vms, workers};
@@ -41,15 +41,19 @@ impl Vms {
         Ok(self.0.host.if_intact(|| paginate(self.all_statuses(after).filter(is_wanted), limit, |vm| &vm.id))?)
     }
 
-    /// Counts the VMs by their conditions. This call visits every VM.
+    /// Counts the VMs by their conditions and faults. This call visits every VM.
     pub fn summary(&self) -> Result<VmSummary, Error> {
         Ok(self.0.host.if_intact(|| {
             let mut summary = VmSummary::default();
             for vm in self.all_statuses(None) {
-                *summary.counts.entry(vm.condition).or_default() += 1;
-                if vm.condition.is_failing() {
+                match vm.fault {
+                    Some(fault) => *summary.faults.entry(fault).or_default() += 1,
+                    None => *summary.counts.entry(vm.condition).or_default() += 1,
+                }
+                if vm.fault.is_some() || vm.condition.is_failing() {
                     summary.failing.push(vm);
-                    summary.failing.sort_by_key(|vm| vm.condition);
+                    // Like a split, a stray can damage the disks.
+                    summary.failing.sort_by_key(|vm| (!vm.split, vm.strays.is_empty(), vm.fault, vm.condition));
                     summary.failing.truncate(FAILING_MAX);
                 }
             }
@@ -100,7 +104,14 @@ impl<'a> VmStatusReader<'a> {
         let former = vm.running_on.iter().filter(|worker| vm.host.iter().any(|host| host != *worker));
         let unconfirmed = former.filter_map(|worker| self.silence(&vm, worker)).collect();
         let crashes = vm.crash_loop(self.node.wall_ms()).cloned();
-        Vm { crashes, ..status_of(vm, unreachable, unconfirmed) }
+        let fault = fault_of(&vm, self.node.wall_ms());
+        let status = status_of(vm, unreachable, unconfirmed);
+        let is_most_urgent = |fault: &VmFault| match fault {
+            VmFault::Stray => !status.split,
+            VmFault::Crashing | VmFault::Down => !status.condition.is_failing(),
+        };
+        let fault = fault.filter(is_most_urgent);
+        Vm { crashes, fault, ..status }
     }
 
     /// The worker with the beginning of its silence, unless something suggests that it still runs the VM.
@@ -129,6 +140,23 @@ impl<'a> VmStatusReader<'a> {
             || Workers::of(self.node).without_figures(host).is_ok_and(|worker| !worker.alive && !worker.automatic);
         *self.unreachable.entry(host.to_owned()).or_insert_with(is_silent)
     }
+}
+
+/// The alerts and the status of a VM both use this, so that they cannot disagree.
+pub(crate) fn fault_of(vm: &vms::Vm, wall_ms: u64) -> Option<VmFault> {
+    if !vm.strays.is_empty() {
+        return Some(VmFault::Stray);
+    }
+    if vm.is_expired() {
+        return None;
+    }
+    // A VM in a crash loop is down between its runs, which is no news.
+    if vm.crash_loop(wall_ms).is_some() {
+        return Some(VmFault::Crashing);
+    }
+    // A VM without a supervisor is paused because a client has said so.
+    let is_paused = vm.power == Power::Paused && vm.host.as_ref().is_some_and(|host| vm.supervised_on.contains(host));
+    (is_paused || vm.is_down()).then_some(VmFault::Down)
 }
 
 /// Converts a VM to its API form.
@@ -178,6 +206,7 @@ fn status_of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>, unconfirmed: BTre
         unconfirmed,
         unreachable_hosts,
         condition,
+        fault: None,
         stale,
     }
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use folkmoot_contract::{
-    Role, SupervisedVm, Vm, VmCondition, VmDisk, VmFailover, VmHeartbeat, VmMigration, VmPage, VmRenewal, VmRun,
-    VmRunRequest, VmSnapshot, VmStandbys, VmStopRequest, VmStopped, VmSummary,
+    Role, SupervisedVm, Vm, VmCondition, VmDisk, VmFailover, VmFault, VmHeartbeat, VmMigration, VmPage, VmRenewal,
+    VmRun, VmRunRequest, VmSnapshot, VmStandbys, VmStopRequest, VmStopped, VmSummary,
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::vms;
@@ -20,6 +20,8 @@ use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
 
 static CONDITION: Parameter = Parameter::one_of("condition", &VmCondition::NAMES, "Only VMs in this condition.");
+static FAULT: Parameter =
+    Parameter::one_of("fault", &["stray", "crashing", "down", "none"], "Only VMs with this fault, or with `none`.");
 static SEARCH: Parameter = Parameter::text("search", ID_BYTES_MAX, "Only VMs whose id or host contains this text.");
 
 const WRITES: &[&[Kind]] = &[OF_WRITES, &[Kind::NotFound, Kind::BadVm, Kind::Frozen, Kind::DoesNotFit]];
@@ -30,10 +32,10 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/vms", "listVms", list)
         .needs(Role::Read, Subject::Collection(vms::COLLECTION))
         .description("Lists the VMs, in the order of their ids.")
-        .takes(&[&CONDITION, &SEARCH, &AFTER, &LIMIT]);
+        .takes(&[&CONDITION, &FAULT, &SEARCH, &AFTER, &LIMIT]);
     api.on("GET /v1/vm-summary", "summarizeVms", summary)
         .needs(Role::Read, Subject::Collection(vms::COLLECTION))
-        .description("Counts the VMs by their conditions, and shows the first failing ones.");
+        .description("Counts the VMs by their conditions and faults, and shows the first failing ones.");
     api.on("GET /v1/vms/{id}", "readVm", read)
         .needs(Role::Read, Subject::Item(vms::COLLECTION))
         .description(
@@ -123,10 +125,13 @@ pub(crate) fn operations(api: &mut Operations) {
 
 async fn list(req: ApiRequest) -> HandlerResult<VmPage> {
     let condition = req.params.text(&CONDITION);
+    let fault = req.params.text(&FAULT);
     let search = req.params.text(&SEARCH).unwrap_or_default();
     let is_wanted = |vm: &Vm| {
         let mut names = [&vm.id].into_iter().chain(&vm.host).chain(&vm.running_on);
-        condition.is_none_or(|name| name == vm.condition.name()) && names.any(|name| name.contains(search))
+        condition.is_none_or(|name| name == vm.condition.name())
+            && fault.is_none_or(|name| name == vm.fault.map_or("none", VmFault::name))
+            && names.any(|name| name.contains(search))
     };
     Ok(req.node.vms().statuses(is_wanted, req.params.after(), req.params.limit())?.into())
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use folkmoot_contract::base::shell;
 use folkmoot_contract::base::vms::report_stop_command;
-use folkmoot_contract::{AccessToken, TokenState};
+use folkmoot_contract::{AccessToken, TokenState, VmFault};
 use folkmoot_core::conflict::{Conflict, Status};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::rule::Severity;
@@ -14,11 +14,12 @@ use folkmoot_core::history::audit::HOSTS;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
 use folkmoot_fleet::services::{self, Health, Service, ServiceError, read_service};
-use folkmoot_fleet::vms::{self, Crashes, ONE_HOST, Power, Stray, Vm};
+use folkmoot_fleet::vms::{self, Crashes, ONE_HOST, Stray, Vm};
 use serde_json::json;
 
 use super::inspection::{condition, to_timestamp};
 use crate::cluster::access::{AccessTokens, TOKENS_MAX};
+use crate::fleet::vm_status::fault_of;
 use crate::fleet::vms::Vms;
 use crate::fleet::workers::Workers;
 use crate::monitoring::Monitor;
@@ -116,12 +117,12 @@ pub(super) fn inspect_vms(monitor: &Monitor) -> Option<Vec<Condition>> {
         Some(with_hosts(condition("vm_down", id, text, advice), &[worker]))
     };
     let wall_ms = monitor.node.wall_ms();
-    // A VM in a crash loop is down between its runs, which is no news.
-    let trouble = |vm: Vm| match (vm.strays.first_key_value(), vm.crash_loop(wall_ms)) {
-        (Some((worker, stray)), _) => Some(out_of_control(&vm, worker, *stray)),
-        _ if vm.is_expired() => expired(vm),
-        (_, Some(crashes)) => Some(crashing(&vm.id, crashes)),
-        _ => paused(&vm).or_else(|| not_started(&vm)),
+    let trouble = |vm: Vm| match fault_of(&vm, wall_ms) {
+        Some(VmFault::Stray) => vm.strays.first_key_value().map(|(worker, stray)| out_of_control(&vm, worker, *stray)),
+        Some(VmFault::Crashing) => vm.crash_loop(wall_ms).map(|crashes| crashing(&vm.id, crashes)),
+        Some(VmFault::Down) => vm.host.as_ref().map_or_else(|| not_started(&vm), |host| Some(paused(&vm.id, host))),
+        None if vm.is_expired() => expired(vm),
+        None => None,
     };
     Some(all.filter_map(trouble).collect())
 }
@@ -169,22 +170,19 @@ fn crashing(id: &str, Crashes { count, worker, cause, gave_up, .. }: &Crashes) -
     with_hosts(condition("vm_crashing", id, text, advice), &[worker])
 }
 
-fn paused(vm: &Vm) -> Option<Condition> {
-    let id = &vm.id;
-    let worker = vm.host.as_ref().filter(|host| vm.power == Power::Paused && vm.supervised_on.contains(*host))?;
+fn paused(id: &str, worker: &str) -> Condition {
     let text = format!("the VM {id} should run, but is paused on {worker}");
     let advice = format!(
         "On {worker}, `virsh domstate --reason` says why, such as an error of the disk. Remove the cause, and run \
          `virsh resume` there"
     );
-    Some(with_hosts(condition("vm_down", id, text, advice), &[worker]))
+    with_hosts(condition("vm_down", id, text, advice), &[worker])
 }
 
 fn not_started(vm: &Vm) -> Option<Condition> {
     let id = &vm.id;
     let last = vm.last_supervised_on.first();
     let (cause, advice) = match (&vm.pinned_to, vm.migration.as_ref().map(|migration| &migration.to)) {
-        _ if !vm.is_down() => return None,
         (Some(worker), _) => (
             format!("its failover is manual, and {worker} does not start it"),
             format!(

@@ -457,7 +457,7 @@ async fn with_manual_failover_a_vm_starts_again_only_on_its_own_worker_until_a_p
     ash.ended().await.ok();
     text(&oak, "only `ash` may start it").await;
     assert!(site.cli("vm run ID --worker elm -- true").await.failed(121).contains("folkmoot vm migrate pinned"));
-    assert_eq!(site.cli("vm ls").await.rows(), "pinned\tstopped\t-\tmanual failover, pinned to ash\n");
+    assert_eq!(site.cli("vm ls").await.rows(), "pinned\tstopped\t-\tDOWN, manual failover, pinned to ash\n");
     http.shows("/v1/alerts", |list| list["alerts"].to_string().contains("ash does not start it")).await;
     assert!(!oak_pids.exists());
 
