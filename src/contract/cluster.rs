@@ -218,7 +218,8 @@ pub struct MemberLag {
     pub missing: Option<u64>,
     /// True if it lacks a write that is 3 s old or older. Newer writes may still be in transit.
     pub behind: bool,
-    /// The missing writes of each of the `writers`. Null if this node has no report of the member.
+    /// The missing writes of each of the `writers`. Null if this node has no report of the member. If this node reaches
+    /// neither the member nor the writer, it knows of no missing write, and counts none.
     pub lacks: Option<Vec<u64>>,
     /// The missing writes of nodes that are no longer members.
     pub lacks_of_former: u64,

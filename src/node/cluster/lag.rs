@@ -53,12 +53,19 @@ impl MembershipHandle {
         // Each start of a node creates a replica. So several replicas can share the column of one member.
         let table = replica.state().replica_table();
         let column_of = |slot| members.binary_search_by_key(&table.id(slot).node, |&(id, _)| *id).ok();
-        // Returns the writes after a clock: for each member, and for all former members together. An old report says
-        // nothing about the writes that came later.
-        let after = |clock: &Clock, reported_ms: Option<u64>| {
+        let is_away = |id: &NodeId| matches!(member_state_name(&replica, id), "suspect" | "down");
+        let is_cut_off = Vec::from_iter(members.iter().map(|(id, _)| is_away(id)));
+        // Returns the writes after a member's clock: for each member, and for all former members together. An old
+        // report says nothing about the writes that came later.
+        let after = |id: &NodeId, clock: &Clock, reported_ms: Option<u64>| {
+            let is_member_away = is_away(id);
             let mut counts = vec![0_u64; members.len()];
             let mut of_former = 0;
             for (slot, seq) in newest.above(clock) {
+                // Two members that this node cannot reach may well reach each other.
+                if is_member_away && column_of(slot).is_none_or(|column| is_cut_off[column]) {
+                    continue;
+                }
                 let seq = reported_ms.map_or(seq, |at_ms| replica.arrival_times().seq_at(slot, at_ms));
                 let count = column_of(slot).map_or(&mut of_former, |column| &mut counts[column]);
                 *count = u64::saturating_add(*count, seq.saturating_sub(clock.get(slot)));
@@ -79,7 +86,8 @@ impl MembershipHandle {
             }
             let clock = clock.as_ref();
             let at_ms = replica.peers().get(id).map_or(now.mono_ms(), |peer| peer.durable_at_ms(now));
-            let (lacks, of_former) = clock.map(|it| after(it, Some(at_ms).filter(|ms| *ms < now.mono_ms()))).unzip();
+            let (lacks, of_former) =
+                clock.map(|it| after(id, it, Some(at_ms).filter(|ms| *ms < now.mono_ms()))).unzip();
             let lacks_of_former = of_former.unwrap_or(0);
             let old = |slot| at_ms.checked_sub(BEHIND_MS).map_or(0, |ms| replica.arrival_times().seq_at(slot, ms));
             let is_behind = |clock: &Clock| match *id == self.node.id() {
