@@ -235,8 +235,8 @@ pub async fn worker(RemoteArgs { api, command }: RemoteArgs<WorkerCommand>, outp
         WorkerCommand::Show(Id { id }) => output.pretty(&workers.get(&id).await?),
         WorkerCommand::Ls { active, status, labels } => {
             let page = async |after| workers.list(active, status.clone(), labels.clone(), after).await;
-            let head = ["ID", "STATE", "TASKS", "CAPACITY", "STARTED", "FINISHED", "FAILED", "LOST"];
-            let table = Table::new(head).wrap(&[3]).if_empty("no workers");
+            let head = ["ID", "STATE", "TASKS", "CAPACITY", "STARTED", "FINISHED", "FAILED", "LOST", "FREE"];
+            let table = Table::new(head).wrap(&[3, 8]).if_empty("no workers");
             output.list(table, page, |_| false, cells).await
         }
         WorkerCommand::Assign { needs, labels, ranking, limit } => {
@@ -282,12 +282,13 @@ fn nobody(left_out: &BTreeMap<String, u64>) -> String {
     }
 }
 
-fn cells(Worker { worker, state }: &Worker) -> Vec<String> {
+fn cells(Worker { worker, state, free }: &Worker) -> Vec<String> {
     let drained = if worker.status == Status::Draining && !worker.alive { ", drained" } else { "" };
     let running = worker.running_tasks.len().to_string();
     let mut cells = vec![worker.id.clone(), format!("{state}{drained}"), running, amounts(&worker.capacity)];
     let figures = [worker.tasks_started, worker.tasks_finished, worker.tasks_failed, worker.tasks_lost];
     cells.extend(figures.map(|count| count.to_string()));
+    cells.push(amounts(free));
     cells
 }
 

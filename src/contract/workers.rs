@@ -19,11 +19,15 @@ pub struct Worker {
     /// A single word that summarizes `status` and `alive`.
     #[schemars(extend("enum" = workers::STATES))]
     pub state: String,
+    /// The part of `capacity` that tasks, VMs and reservations leave.
+    #[serde(default)]
+    pub free: Resources,
 }
 
-impl From<workers::Worker> for Worker {
-    fn from(worker: workers::Worker) -> Self {
-        Self { state: worker.state().to_owned(), worker }
+impl Worker {
+    /// Adds the state, and what is free.
+    pub fn new(worker: workers::Worker, free: Resources) -> Self {
+        Self { state: worker.state().to_owned(), worker, free }
     }
 }
 

@@ -222,6 +222,17 @@ impl Workers {
         Ok(WorkerWork { tasks: tasks.len() as u64, vms: vms.count() as u64, drained, stale })
     }
 
+    /// The part of a worker's capacity that tasks, VMs and reservations leave.
+    pub fn free(&self, worker: &Worker) -> Resources {
+        if worker.capacity.is_empty() {
+            return Resources::default();
+        }
+        let Offer { pool, room, .. } = self.node.read_replica(|replica| Offer::of(replica, &worker.id));
+        let free = room.less(&Tasks::of(&self.node).0.with_index(|index| index.used_by_tasks(&pool)));
+        // The room has no entry for a resource that is used up.
+        Resources(worker.capacity.0.keys().map(|resource| (resource.clone(), free.get(resource))).collect())
+    }
+
     /// Records that the worker leaves. The worker returns when it registers again, or when the node on its host
     /// restarts.
     pub async fn leave(&self, id: &str) -> Result<Receipt, Error> {

@@ -38,7 +38,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/workers/{id}", "readWorker", read)
         .needs(Role::Read, Subject::Item(workers::COLLECTION))
         .description(
-            "Shows a worker: its status, its capacity, its tasks, and whether it is alive by this node's clock.",
+            "Shows a worker: its status, its capacity and what is free, its tasks, and whether it is alive by this node's clock.",
         )
         .problems(&[Kind::NotFound]);
     api.on("GET /v1/own-worker", "readOwnWorker", own).needs(Role::Read, Subject::Nothing).description(
@@ -120,7 +120,13 @@ async fn list(req: ApiRequest) -> HandlerResult<WorkerPage> {
         labels: req.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkerError::Selector)?,
     };
     req.node.workers().fetch_measurements().await;
-    Ok(req.node.workers().list(&filter, req.params.after(), req.params.limit())?.into())
+    let (workers, next) = req.node.workers().list(&filter, req.params.after(), req.params.limit())?;
+    Ok((Vec::from_iter(workers.into_iter().map(|worker| with_free(&req, worker))), next).into())
+}
+
+fn with_free(req: &ApiRequest, worker: workers::Worker) -> Worker {
+    let free = req.node.workers().free(&worker);
+    Worker::new(worker, free)
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Worker> {
@@ -130,7 +136,7 @@ async fn read(req: ApiRequest) -> HandlerResult<Worker> {
         workers.fetch_measurements().await;
         worker = workers.get(req.name())?;
     }
-    Ok(Worker::from(worker))
+    Ok(with_free(&req, worker))
 }
 
 async fn own(req: ApiRequest) -> HandlerResult<OwnWorker> {

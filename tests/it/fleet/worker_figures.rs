@@ -33,7 +33,7 @@ async fn each_node_counts_the_attempts_of_the_tasks_that_it_has() {
     for node in cluster.running() {
         eventually("the figures", || figures(&node.http, "w"), |it| *it == json!([4, 2, 1, 1])).await;
     }
-    assert!(cli(&cluster[1], "worker ls").await.rows().contains("\t1\t-\t4\t2\t1\t1\n"));
+    assert!(cli(&cluster[1], "worker ls").await.rows().contains("\t1\t-\t4\t2\t1\t1\t-\n"));
 
     http.delete("tasks/failed").await.ok();
     assert_eq!(figures(http, "w").await, json!([3, 1, 0, 1]));

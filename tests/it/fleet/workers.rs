@@ -264,7 +264,8 @@ async fn the_command_line_manages_workers_and_agents() {
     at(&["worker", "register", "w2", "--cpus", "2", "--memory-mb", "1024"]).await.ok();
     assert_eq!(
         at(&["worker", "ls", "--active"]).await.rows(),
-        "w1\tactive\t0\tcpus=8 gpus=2 memory_mb=1024\t0\t0\t0\t0\nw2\tactive\t0\tcpus=2 memory_mb=1024\t0\t0\t0\t0\n"
+        "w1\tactive\t0\tcpus=8 gpus=2 memory_mb=1024\t0\t0\t0\t0\tcpus=8 gpus=2 memory_mb=1024\n\
+         w2\tactive\t0\tcpus=2 memory_mb=1024\t0\t0\t0\t0\tcpus=2 memory_mb=1024\n"
     );
     assert!(at(&["worker", "ls", "--labels", "zone=eu"]).await.rows().starts_with("w1\t"));
     assert_eq!(at(&["worker", "heartbeat", "w1", "--running", "t-1,t-2"]).await.ok(), "worker w1 is alive\n");
