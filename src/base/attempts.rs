@@ -17,6 +17,18 @@ use crate::tasks::Task;
 /// The field for [`Task::attempts`].
 pub const ATTEMPTS: &str = "attempts";
 
+/// Shortens an error to `bytes_max` by dropping its middle. Some languages put the cause at the start of a stack trace,
+/// and others at its end.
+pub fn shorten_error(error: &str, bytes_max: usize) -> String {
+    const GAP: &str = " … ";
+    if error.len() <= bytes_max {
+        return error.to_owned();
+    }
+    let half = bytes_max.saturating_sub(GAP.len()) / 2;
+    let (start, end) = (error.floor_char_boundary(half), error.ceil_char_boundary(error.len() - half));
+    [&error[..start], GAP, &error[end..]].concat()
+}
+
 /// How an attempt has ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]

@@ -2,13 +2,16 @@
 
 use clap::Args;
 use folkmoot_contract::TaskHold;
-use folkmoot_contract::base::attempts::{Attempt, Outcome};
+use folkmoot_contract::base::attempts::{Attempt, Outcome, shorten_error};
 use folkmoot_fleet::tasks::Task;
 use folkmoot_terminal::local::variable;
-use folkmoot_terminal::output::{Block, Output, Table, brief};
+use folkmoot_terminal::output::{Block, Output, Table};
 use jiff::Timestamp;
 
 use crate::job;
+
+/// A list shows this much of the first and of the last line of an error.
+const LINE_BYTES_MAX: usize = 100;
 
 /// Identifies the attempt that a worker makes.
 #[derive(Debug, Args)]
@@ -52,8 +55,24 @@ pub fn explain(task: &Task, output: Output) {
     if !output.json && !task.attempts.is_empty() {
         output.say(Block::from(table(&task.attempts)));
     }
+    // In the JSON, a stack trace is one long line.
+    if let Some(error) = task.error.as_ref().filter(|error| !output.json && error.trim().contains('\n')) {
+        output.say(Block(format!("the last error:\n{}", error.trim_end().replace("\r\n", "\n"))));
+    }
     if task.provisional {
         output.say(format!("task {} is provisional: the voters settle it once the network has healed", task.id));
+    }
+}
+
+/// An error in one line. Of a stack trace, this is the first and the last line, because one of them names the cause.
+pub fn gist(error: &str) -> String {
+    let mut lines = error.lines().map(str::trim).filter(|line| !line.is_empty());
+    let first = lines.next().unwrap_or_default();
+    match lines.next_back() {
+        Some(last) => {
+            format!("{} … {}", shorten_error(first, LINE_BYTES_MAX), shorten_error(last, LINE_BYTES_MAX))
+        }
+        None => shorten_error(first, LINE_BYTES_MAX),
     }
 }
 
@@ -92,7 +111,7 @@ fn notes(attempt: &Attempt) -> String {
         (attempt.input_lost, "used a result of a prerequisite that was overruled"),
         (attempt.of_other_task, "belongs to another task with this id"),
     ];
-    let mut notes = Vec::from_iter(attempt.error.iter().map(brief));
+    let mut notes = Vec::from_iter(attempt.error.as_deref().map(gist));
     notes.extend(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, words)| words.to_owned()));
     notes.join("; ")
 }

@@ -13,7 +13,7 @@ use folkmoot_core::clock::Millis;
 use folkmoot_fleet::tasks::{Blocker, QueueChange, Requirements, Retention, Task, TaskSpec, TaskState};
 use folkmoot_fleet::workers::Selector;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, Table, brief, many};
+use folkmoot_terminal::output::{Output, Table, many};
 use jiff::Timestamp;
 
 use crate::attempt::{self, AttemptArgs};
@@ -414,7 +414,7 @@ async fn finished(client: &Client, id: &str, wait: Millis, output: Output) -> Re
 fn outcome(Task { id, state, error, .. }: &Task) -> Result<(), Error> {
     let end = match (state, error) {
         (TaskState::Done, _) => return Ok(()),
-        (TaskState::Failed, Some(error)) => format!("has failed: {}", brief(error)),
+        (TaskState::Failed, Some(error)) => format!("has failed: {}", attempt::gist(error)),
         _ => format!("is {state}"),
     };
     let task = shell::operand(id);
@@ -427,7 +427,7 @@ fn cells(task: &Task) -> [String; 7] {
     let [worker, error] = [&task.worker, &task.error].map(|text| text.as_deref().unwrap_or_default());
     let notes = [condition(task), requirements(&task.requires)];
     let note = Vec::from_iter(notes.into_iter().filter(|note| !note.is_empty())).join("; ");
-    [&task.id, &task.queue, state, &attempt, worker, &brief(error), &note].map(str::to_owned)
+    [&task.id, &task.queue, state, &attempt, worker, &attempt::gist(error), &note].map(str::to_owned)
 }
 
 /// Says what the state of a task does not tell. It is empty for most tasks.

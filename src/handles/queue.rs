@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_contract::base::attempts::shorten_error;
 use folkmoot_contract::base::keeper::Lost;
 use folkmoot_contract::base::lock::WRITES_MAY_BE_MISSING;
 use folkmoot_contract::base::task_state::TaskState;
@@ -20,8 +21,8 @@ use crate::{AttemptFailed, Error, FencingToken};
 
 /// One request waits this long for a task. Each request also shows that the worker is alive.
 const REQUEST_WAIT: Duration = Duration::from_secs(1);
-/// A worker reports at most this many characters of an error. Each takes up to 4 bytes.
-const ERROR_CHARS_MAX: usize = 1_000;
+/// A node refuses a longer error.
+const ERROR_BYTES_MAX: usize = 4_096;
 pub(crate) const PANICKED: &str = "the handler has panicked";
 
 /// A named task queue. Producers push tasks into it, and a majority of the voters gives each to one worker at a time.
@@ -296,7 +297,7 @@ impl Claim {
 }
 
 pub(crate) fn failed(AttemptFailed { error, retry }: AttemptFailed) -> End {
-    End::Failed { error: error.chars().take(ERROR_CHARS_MAX).collect(), retry }
+    End::Failed { error: shorten_error(&error, ERROR_BYTES_MAX), retry }
 }
 
 impl Drop for Claim {

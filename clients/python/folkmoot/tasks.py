@@ -13,8 +13,8 @@ from .resources import Object, given
 from .session import log
 from .writes import Writes
 
-# A worker reports at most this many characters of an error. Each takes up to 4 bytes.
-ERROR_LEN_MAX = 1_000
+# A node refuses a longer error.
+ERROR_BYTES_MAX = 4_096
 # A worker that stops waits this many seconds for the queued writes.
 FLUSH_TIME = 2.0
 
@@ -128,9 +128,7 @@ class AsyncTask:
         await self._report("DELETE", "claim", FLUSH_TIME, cancelled=cancelled)
 
     async def _fail(self, error: str, retry: bool, next_claim: Object | None = None) -> "AsyncTask | None":
-        # A node refuses a lone surrogate. Python puts one into a file name that is not UTF-8.
-        error = error[:ERROR_LEN_MAX].encode(errors="replace").decode()
-        return await self._report("POST", "fail", RELEASE_MAX, next_claim, error=error, retry=retry)
+        return await self._report("POST", "fail", RELEASE_MAX, next_claim, error=_reportable(error), retry=retry)
 
     async def _report(
         self, method: str, action: str, flush_time: float | None, next_claim: Object | None = None, **body: Any
@@ -152,3 +150,13 @@ class AsyncTask:
         # A node that hangs must leave enough of the lease to ask another node.
         timeout = min(self._nodes.timeout, max(self._lease.length / 4, 1.0))
         return await self._lease.send(method, f"{self._path}/{action}", body, timeout, seconds)
+
+
+def _reportable(error: str) -> str:
+    """Drops the middle of a long error, because a traceback names the cause at its end."""
+    # A node refuses a lone surrogate. Python puts one into a file name that is not UTF-8.
+    text, gap = error.encode(errors="replace"), " … ".encode()
+    half = (ERROR_BYTES_MAX - len(gap)) // 2
+    if len(text) > ERROR_BYTES_MAX:
+        text = text[:half] + gap + text[-half:]
+    return text.decode(errors="ignore")

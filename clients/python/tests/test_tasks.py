@@ -77,6 +77,21 @@ def test_a_failure_is_reported_without_a_lone_surrogate(nodes: list[str]) -> Non
     asyncio.run(main())
 
 
+def test_a_long_error_keeps_its_start_and_its_end(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with AsyncClient(nodes) as client, asyncio.timeout(20):
+            await client.queue("tracing").push(1)
+            task = await client.queue("tracing").claim()
+            assert task
+            await task.fail(f"Traceback\n{'😀' * 5_000}\nKeyError: 7", retry=False)
+            failed = await client.tasks.get(task.id)
+            assert failed
+            for error in (failed["error"], failed["attempts"][0]["error"]):
+                assert error.startswith("Traceback\n😀") and error.endswith("😀\nKeyError: 7")
+
+    asyncio.run(main())
+
+
 def test_a_worker_is_listed_and_follows_the_drain_of_its_host(
     nodes: list[str], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -12,8 +12,8 @@ import type { ApiObject } from "./resources.js";
 import type { Signal } from "./scopes.js";
 import type { Writes } from "./writes.js";
 
-/** A worker reports at most this many characters of an error. Each takes up to 4 bytes. */
-const ERROR_LENGTH_MAX = 1_000;
+/** A node refuses a longer error. */
+const ERROR_BYTES_MAX = 4_096;
 /** A worker that stops or fails waits this long for the queued writes. */
 export const FLUSH_MS = 2_000;
 
@@ -212,7 +212,13 @@ export class Task<P = unknown> {
   }
 }
 
-/** Shortens an error. A node refuses half of a surrogate pair, as `slice` can leave it. */
+/** Drops the middle of a long error, because either end of a stack trace can name the cause. */
 function reportable(error: string): string {
-  return [...error].slice(0, ERROR_LENGTH_MAX).join("").replace(/\p{Surrogate}/gu, "\uFFFD");
+  // This also replaces half of a surrogate pair, which a node would refuse.
+  const bytes = new TextEncoder().encode(error);
+  const decode = (part: Uint8Array) => new TextDecoder().decode(part);
+  if (bytes.length <= ERROR_BYTES_MAX) return decode(bytes);
+  // The gap needs room, and so do the replacements for the characters that the cuts go through.
+  const half = ERROR_BYTES_MAX / 2 - 16;
+  return `${decode(bytes.subarray(0, half))} … ${decode(bytes.subarray(-half))}`;
 }

@@ -133,15 +133,18 @@ test("a worker stops while no node takes its report", LIMIT, async (t) => {
   }
 });
 
-test("a failure is reported without half of a surrogate pair", async () => {
+test("a failure is reported with its start and its end, and without half of a surrogate pair", async () => {
   let sent;
   async function fetch(_url, { body }) {
     sent = await new Response(body).json();
     return Response.json({ token: 7, task: { id: "t" } });
   }
-  const task = await new Client({ nodes: "http://127.0.0.1:1" }, { fetch }).queue("q").claim();
-  await task.fail("😀😀".slice(0, 3));
+  const queue = new Client({ nodes: "http://127.0.0.1:1" }, { fetch }).queue("q");
+  await (await queue.claim()).fail("😀😀".slice(0, 3));
   assert.equal(sent.error, "😀\uFFFD");
+  await (await queue.claim()).fail(`start${"😀".repeat(5_000)}end`);
+  assert.match(sent.error, /^start😀.* … .*😀end$/u);
+  assert.ok(Buffer.byteLength(sent.error) <= 4_096);
 });
 
 test("a worker renews a late claim before it starts", LIMIT, async (t) => {

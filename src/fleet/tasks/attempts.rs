@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use folkmoot_base::attempts::Details;
+use folkmoot_base::attempts::{Details, shorten_error};
 use folkmoot_core::document::Edit;
 use folkmoot_core::engine::Replica;
 use serde_json::{Map, Value as Json};
@@ -86,9 +86,7 @@ impl<H: Host> Tasks<H> {
         attempt.lease_lost |= attempt.outcome == Outcome::Lost;
         attempt.result = None;
         attempt.details.clock = None;
-        if let Some(error) = &mut attempt.error {
-            error.truncate(error.floor_char_boundary(ERROR_BYTES_KEPT));
-        }
+        attempt.error = attempt.error.map(|error| shorten_error(&error, ERROR_BYTES_KEPT));
         self.record(id, &attempt)
     }
 
