@@ -13,7 +13,7 @@ import axe from 'axe-core';
 import { chromium } from 'playwright-core';
 
 // This limit only ends a hang. On a busy host, the heal of 5,500 conflicts alone can take more than 20 s.
-const WAIT_MS = 120_000;
+export const WAIT_MS = 120_000;
 const SUBPATH = '/ops/folkmoot';
 /** After a failure, the page and the nodes get this long to say what they show. */
 const EXPLAIN_MS = 10_000;
@@ -66,9 +66,9 @@ async function explain(failure, nodes, page, errors) {
   ].join('\n');
 }
 
-export function launch() {
+export function launch(options) {
   const executablePath = execFileSync('sh', ['-c', 'command -v chromium'], { encoding: 'utf8' }).trim();
-  return chromium.launch({ executablePath });
+  return chromium.launch({ executablePath, ...options });
 }
 
 function fromSource(route) {

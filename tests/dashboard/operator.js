@@ -182,11 +182,9 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await see('The fleet is whole');
   await click('Log out');
 
-  // A limited token sees its documents, and is told why it sees no members. A revoked token leads to the login page.
+  // A limited token lands on its documents. A revoked token leads to the login page.
   const reader = await ask(first, 'POST', 'tokens', { name: 'reader', role: 'read', collections: ['apps'] });
   await logIn(page, reader.secret);
-  await see('cannot see the state of the cluster');
-  await open('documents?collection=apps');
   await see('web:1.0');
   await ask(first, 'DELETE', `tokens/${reader.id}`);
   await see('is not valid here');

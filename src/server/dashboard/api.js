@@ -18,8 +18,14 @@ const HIDDEN_MS = 500;
 /** The pause after a request is at least its duration times this factor. So a slow node gets fewer requests. */
 const PAUSE_FACTOR = 4;
 
+const { timeZone } = Intl.DateTimeFormat().resolvedOptions();
+const OFFSET = new Date().toTimeString().replace(/.*GMT([+-]\d{4}).*/, '$1');
+/** The node parses the times that the user types. It uses the offset if it does not know the name of the zone. */
+export const ZONE = `${timeZone},${OFFSET}`;
+
 /** The problem type of the first answer with status 401. Null if there was no such answer. */
 export const needsLogin = signal(null);
+export const logoutFailure = signal(null);
 
 /** Returns the JSON of the answer. Throws an error with a text for the user, and the `status` if there is one. */
 export async function request(method, path, { body, headers, timeoutMs = TIMEOUT_MS } = {}) {
@@ -53,7 +59,24 @@ async function readPages(path) {
   return list;
 }
 
-export const logOut = () => request('DELETE', 'v1/login').finally(() => location.reload());
+/** The token of the login, or null. Scripts cannot read the cookie, but only a valid one passes this request. */
+export async function readLogin() {
+  const answer = await fetch('v1/login', { method: 'POST', signal: AbortSignal.timeout(TIMEOUT_MS) });
+  return (await answer.json()).token ?? null;
+}
+
+/** Only the node can delete the cookie. Somebody who walks away from the browser must know if it has not. */
+export async function logOut() {
+  logoutFailure.value = null;
+  try {
+    await request('DELETE', 'v1/login');
+    location.reload();
+  } catch ({ status, message }) {
+    const cause = status ? message : 'the node does not answer';
+    const advice = 'Try again, or delete the cookies of this site.';
+    logoutFailure.value = new Error(`The logout has failed, so you are still logged in: ${cause}. ${advice}`);
+  }
+}
 
 /** JavaScript rounds integers above 2^53. Two different values would then look the same. */
 export function keepLargeIntegers(_key, value, context) {
@@ -109,14 +132,17 @@ export function follow(path, { watch: prefix, everyMs, pauseMs = 0, allPages }, 
   return stop;
 }
 
-/** Returns `{ data, error }` of a path, and keeps it current as `follow` does. A new `version` reads it at once. */
+/**
+ * Returns `{ data, error }` of a path, and keeps it current as `follow` does. A new `version` reads it at once. Without
+ * a path, it reads nothing.
+ */
 export function useAnswer(path, { version, ...options } = {}) {
   const [state, setState] = useState({});
   useEffect(() => {
     // If the node is silent or busy, the page shows the last data and the error.
     const keeps = (old, { error }) => old.path === path && error && !(error.status < 429);
     const onAnswer = (answer) => setState((old) => ({ ...(keeps(old, answer) && old), ...answer, path }));
-    return follow(path, options, onAnswer);
+    return path ? follow(path, options, onAnswer) : undefined;
   }, [path, version, options.watch]);
   return state.path === path ? state : {};
 }

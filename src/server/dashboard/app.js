@@ -2,8 +2,10 @@
 
 import { useEffect, useErrorBoundary } from './vendor/hooks.js';
 import { render } from './vendor/preact.js';
-import { logOut, needsLogin } from './api.js';
-import { alerts, conflicts, editing, mayWrite, nodeName, silentSince, start, token } from './live.js';
+import { logOut, logoutFailure, needsLogin, readLogin } from './api.js';
+import {
+  alerts, conflicts, editing, hasCollection, hasPartOf, mayWrite, nodeName, scopes, silentSince, start, token,
+} from './live.js';
 import { link, route } from './route.js';
 import { compact, time } from './parts/text.js';
 import { empty, failure, html } from './parts/view.js';
@@ -20,6 +22,7 @@ import { Members } from './pages/members.js';
 import { Overview } from './pages/overview.js';
 import { Partition } from './pages/partition.js';
 import { Services } from './pages/services.js';
+import { AttemptsOfDocument, Task } from './pages/task.js';
 import { Tasks } from './pages/tasks.js';
 import { Timeline } from './pages/timeline.js';
 import { Vm } from './pages/vm.js';
@@ -33,13 +36,24 @@ const GROUPS = [
   { Workers, Tasks, VMs: Vms, Locks, Services },
   { Checkpoints, Alerts, Timeline },
 ];
-const PAGES = Object.entries(Object.assign({ Conflict, Document, Partition, VM: Vm, Worker }, ...GROUPS));
+const DETAILS = { Conflict, Document: DocumentPage, Partition, Task, VM: Vm, Worker };
+const PAGES = Object.entries(Object.assign({}, DETAILS, ...GROUPS));
+/** These pages tell about the whole cluster, so a limited token cannot open them. */
+const OF_CLUSTER = ['Overview', 'Members', 'Partition', 'Checkpoints', 'Alerts', 'Timeline'];
 const toggleEditing = () => (editing.value = !editing.value);
 /** Only these pages can change something. */
-const mayEdit = () => mayWrite.value && ['conflict', 'document', 'tasks'].includes(route.value.page);
+const mayEdit = () => mayWrite.value && ['conflict', 'document', 'task', 'tasks'].includes(route.value.page);
+
+/** False if the token lets the page show nothing. */
+function mayOpen(title) {
+  if (OF_CLUSTER.includes(title)) return !scopes.value;
+  if (['Workers', 'Tasks', 'VMs'].includes(title)) return hasCollection(title.toLowerCase());
+  return title !== 'Services' || hasCollection('services') || hasPartOf('instances');
+}
 
 function App() {
-  const { page, parameters } = route.value;
+  const { parameters } = route.value;
+  const page = route.value.page === 'overview' && scopes.value ? 'documents' : route.value.page;
   const [title, Page] = PAGES.find(([title]) => title.toLowerCase() === page) ?? ['Not found', NotFound];
   useEffect(() => {
     document.title = `${title} · ${nodeName.value || 'Folkmoot'}`;
@@ -51,11 +65,18 @@ function App() {
       ${silentSince.value && html`<p class="note bad" role="alert">
         This data is old. The node has not answered since ${time(silentSince.value)}. The page keeps trying.
       </p>`}
-      <${Boundary} key=${location.hash}><${Page} ...${parameters} /><//>
+      ${failure(logoutFailure.value)}
+      <${Boundary} key=${location.hash}><${mayOpen(title) ? Page : Limited} ...${parameters} /><//>
     </main>`;
 }
 
 const NotFound = () => empty('The dashboard has no such page.');
+const Limited = () => empty(html`Your token is limited to ${scopes.value.join(', ')}, so it cannot open this page.
+  ${' '}<a href=${link('documents')}>Show your documents</a>`);
+
+function DocumentPage({ name = '' }) {
+  return html`<${AttemptsOfDocument} name=${name} /><${Document} name=${name} />`;
+}
 
 /** Data of an unexpected shape must not break the navigation. */
 function Boundary({ children }) {
@@ -70,11 +91,12 @@ function Navigation({ page }) {
       ${title}${counts[title] > 0 && html`<span class="badge warn">${compact(counts[title])}</span>`}
     </a>
   </li>`;
+  const groups = GROUPS.map((group) => Object.keys(group).filter(mayOpen));
   return html`<nav aria-label="Pages">
     <p class="brand"><img src="dashboard/icon.svg" alt="" width="20" height="20" />Folkmoot</p>
-    ${GROUPS.map((group) => html`<ul>${Object.keys(group).map(item)}</ul>`)}
+    ${groups.map((titles) => titles.length > 0 && html`<ul>${titles.map(item)}</ul>`)}
     <p class="keys">
-      <kbd>1</kbd>–<kbd>5</kbd> <kbd>[</kbd> <kbd>]</kbd> pages<br />
+      <kbd>1</kbd>–<kbd>${groups[0].length}</kbd> <kbd>[</kbd> <kbd>]</kbd> pages<br />
       <kbd>/</kbd> search${mayEdit() && html` <kbd>e</kbd> edit`}
     </p>
   </nav>`;
@@ -97,7 +119,7 @@ function turnPage(step) {
 
 addEventListener('keydown', (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest('form, dialog')) return;
-  const title = Object.keys(GROUPS[0])[event.key - 1];
+  const title = Object.keys(GROUPS[0]).filter(mayOpen)[event.key - 1];
   const search = document.querySelector('.wide input');
   if (title) location.hash = link(title.toLowerCase());
   else if (event.key === '[' || event.key === ']') turnPage(event.key === ']' ? 1 : -1);
@@ -116,10 +138,10 @@ if (secret) {
   const headers = { authorization: `Bearer ${secret}` };
   fetch('v1/login', { method: 'POST', headers }).finally(() => location.reload());
 }
-// Scripts cannot read the cookie. This request succeeds only with a valid cookie, and its answer has the role.
-fetch('v1/login', { method: 'POST' })
-  .then((answer) => answer.json())
-  .then((login) => (token.value = login.token ?? null), () => {});
-start();
-// The first render is a task of its own, because loading the modules is already a long one.
-setTimeout(() => render(html`<${App} />`, document.getElementById('app')));
+// The token decides which requests may follow. The wait also makes the first render a task of its own, because loading
+// the modules is already a long one.
+readLogin().catch(() => null).then((login) => {
+  token.value = login;
+  start();
+  render(html`<${App} />`, document.getElementById('app'));
+});

@@ -22,6 +22,10 @@ export const token = signal(null);
 export const mayWrite = computed(() => token.value?.role !== 'read');
 /** Only admins can read the documents of system collections. */
 export const isAdmin = computed(() => !token.value || token.value.role === 'admin');
+/** What a limited token may use, such as `apps`, `vms/eu-*` or `flags/beta`. Null if there is no such limit. */
+export const scopes = computed(() => token.value?.collections ?? null);
+export const hasCollection = (name) => scopes.value?.includes(name) ?? true;
+export const hasPartOf = (name) => scopes.value?.some((scope) => scope.split('/')[0] === name) ?? true;
 export const editing = signal(false);
 export const nodeName = signal('');
 /** `{ data, error }` of `/v1/lag`. */
@@ -44,14 +48,22 @@ export function nameOf(id) {
 /** The name of a document for people. The document of a member shows the member's name instead of its id. */
 export const titleOf = (document) => document.replace(/^members\/(.+)/, (_, id) => `members/${nameOf(id)}`);
 
+/** Call this once the token is known. A limited token may see neither the members nor the alerts. */
 export function start() {
+  if (!scopes.value) followLag();
+  connect();
+  setInterval(checkSilence, 1_000);
+}
+
+function followLag() {
   const everyMs = () => Math.max(LAG_EVERY_MS, (lag.value.data?.members.length ?? 0) * LAG_MS_PER_MEMBER);
   follow(`v1/lag?writers=${AXIS_MAX}`, { everyMs }, ({ data, error }) => {
     lag.value = { data: data ?? lag.value.data, error };
   });
-  connect();
-  setInterval(checkSilence, 1_000);
 }
+
+/** The firing alerts of these kinds. */
+export const firing = (...kinds) => alerts.value.data?.filter(({ kind }) => kinds.includes(kind)) ?? [];
 
 let socket;
 let heardAt = Date.now();
@@ -71,7 +83,8 @@ function connect() {
   const send = (frame) => own.readyState === WebSocket.OPEN && own.send(JSON.stringify(frame));
   const subscribe = (kind) => send({ type: 'subscribe', sub: kind, kind });
   const newConflictFeed = () => conflictFeed(() => send({ type: 'unsubscribe', sub: 'conflicts' }));
-  const feeds = { conflicts: [conflicts, newConflictFeed()], alerts: [alerts, alertFeed] };
+  const feeds = { conflicts: [conflicts, newConflictFeed()] };
+  if (!scopes.value) feeds.alerts = [alerts, alertFeed];
   own.onclose = () => {
     silentSince.value = heardAt;
     setSender(null);

@@ -72,6 +72,27 @@ async fn the_waits_of_the_typescript_client_leave_connections_for_the_holder_of_
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
+async fn failing_work_is_shown_as_failing_and_a_node_says_only_what_it_knows() {
+    let _room = Cluster::start_alone(0).await;
+    run("states.js");
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
+async fn an_operator_and_a_user_with_a_limited_token_do_their_everyday_jobs() {
+    let _room = Cluster::start_alone(0).await;
+    run("everyday.js");
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium, Node, nginx and the packages of .ci/install"]
+async fn a_user_logs_in_through_a_proxy_with_tls_that_follows_the_manual() {
+    let _room = Cluster::start_alone(0).await;
+    run("proxy.js");
+}
+
+#[tokio::test]
 async fn a_browser_loads_only_the_files_that_have_changed() {
     let cluster = Cluster::start(1).await;
     let get = async |path, tag: &str| cluster[0].http.ask("GET", path, &[("if-none-match", tag)], Value::Null).await;

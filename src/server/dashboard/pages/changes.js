@@ -1,5 +1,6 @@
 // The latest changes of documents, the newest first.
 
+import { ZONE } from '../api.js';
 import { titleOf } from '../live.js';
 import { submitTo } from '../route.js';
 import { fieldChanges } from '../parts/diff.js';
@@ -13,7 +14,7 @@ export const CHANGES_PAUSE_MS = 2_000;
 export function Changes({ from = '-24h', documents = '' }) {
   return html`<form onSubmit=${submitTo('changes')}>
       <label class="wide">Documents<input name="documents" defaultValue=${documents} placeholder="vms/" /></label>
-      <label>Since<input name="from" defaultValue=${from} placeholder="-2h" required /></label>
+      <label>Since<input name="from" defaultValue=${from} placeholder="2h, 14:03" required /></label>
       <button>Show</button>
     </form>
     <${ChangeList} ...${{ from, documents }} />
@@ -28,7 +29,7 @@ export function ChangeList({ from, documents }) {
     Change: ({ change }) => badge(change),
     Fields: ({ fields }) => fieldChanges(fields, 3),
   };
-  return html`<${Listing} label="Changes" path="v1/changes" query=${{ from, documents }} columns=${columns}
+  return html`<${Listing} label="Changes" path="v1/changes" query=${{ from, documents, zone: ZONE }} columns=${columns}
     watch=${documents.replace(/^=|\*$/g, '')} pauseMs=${CHANGES_PAUSE_MS}
     note=${(page) => coverageNote(page.coverage)} none="No document has changed." />`;
 }

@@ -1,6 +1,7 @@
 // Lists the collections, and finds documents in one of them.
 
 import { useAnswer } from '../api.js';
+import { scopes } from '../live.js';
 import { link, submitTo, submitted } from '../route.js';
 import { Listing } from '../parts/listing.js';
 import { number, pairs } from '../parts/text.js';
@@ -8,9 +9,18 @@ import { badge, code, documentLink, empty, html } from '../parts/view.js';
 
 const COLLECTIONS_MAX = 100;
 
-export function Documents({ collection = '', prefix = '', where = '' }) {
-  // This request visits every document, so the page sends it rarely. A limited token gets no answer.
-  const cluster = useAnswer('v1/cluster', { everyMs: 30_000 }).data;
+/** The `collection` and the `prefix` that list a scope of a token. Null if the scope is a single document. */
+function listOf(scope) {
+  const [collection, id = '*'] = scope.split(/\/(.*)/s);
+  return id.endsWith('*') ? { collection, prefix: id.slice(0, -1) } : null;
+}
+
+export function Documents(parameters) {
+  // A limited token lands on its own documents.
+  const own = parameters.collection ? null : scopes.value?.map(listOf).find(Boolean);
+  const { collection = '', prefix = '', where = '' } = { ...parameters, ...own };
+  // This request visits every document, so the page sends it rarely.
+  const cluster = useAnswer(!scopes.value && 'v1/cluster', { everyMs: 30_000 }).data;
   const counts = Object.entries(cluster?.collections ?? {});
   const columns = {
     Id: ({ id, siblings }) => html`${documentLink(`${collection}/${id}`, id)}${' '}
@@ -19,9 +29,11 @@ export function Documents({ collection = '', prefix = '', where = '' }) {
   };
   // Do not run the filter of a link. A foreign page could time the filter, and so guess the values of fields.
   const isFromLink = where && !submitted.value.has(link('documents', { collection, prefix, where }));
-  const start = cluster?.lacks_data ? 'This node does not have the data of its cluster yet.' : 'Choose a collection.';
+  const choice = scopes.value ? 'Choose one of your documents.' : 'Choose a collection.';
+  const start = cluster?.lacks_data ? 'This node does not have the data of its cluster yet.' : choice;
   const hint = !collection ? start : isFromLink && 'Press Find to run this filter.';
   return html`<div class="tabs">
+      ${scopes.value?.map((scope) => scopeTab(scope, { collection, prefix }))}
       ${counts.slice(0, COLLECTIONS_MAX).map(([name, count]) => html`
         <a href=${link('documents', { collection: name })} aria-current=${name === collection}>
           ${name} <span class="muted">${number(count)}</span>
@@ -37,4 +49,11 @@ export function Documents({ collection = '', prefix = '', where = '' }) {
       ? empty(hint)
       : html`<${Listing} label="Documents" path="v1/docs/${encodeURIComponent(collection)}" query=${{ prefix, where }}
           watch="${collection}/${prefix}" columns=${columns} none="No document matches." />`}`;
+}
+
+function scopeTab(scope, shown) {
+  const list = listOf(scope);
+  const isShown = list?.collection === shown.collection && shown.prefix.startsWith(list.prefix);
+  const address = list ? link('documents', list) : link('document', { name: scope });
+  return html`<a href=${address} aria-current=${isShown}>${scope}</a>`;
 }

@@ -1,7 +1,7 @@
 // Exchanges a token for a cookie. Scripts cannot read this cookie, and the dashboard stores the token nowhere else.
 
 import { useState } from '../vendor/hooks.js';
-import { logOut, needsLogin, request } from '../api.js';
+import { logOut, logoutFailure, needsLogin, request } from '../api.js';
 import { code, failure, html } from '../parts/view.js';
 
 export function Login() {
@@ -21,7 +21,7 @@ export function Login() {
       <label class="wide">Token<input name="token" type="password" autocomplete="off" required autofocus /></label>
       <button class="primary">Log in</button>
     </form>
-    ${failure(error)}
+    ${failure(error ?? logoutFailure.value)}
     ${needsLogin.value.endsWith('invalid-token') && html`<p>
       The token of your last login is not valid here. <button onClick=${logOut}>Forget it</button>
     </p>`}

@@ -3,12 +3,12 @@
 import { TIMED_REFRESH_MS, useAnswer } from '../api.js';
 import { nameOf, titleOf } from '../live.js';
 import { link } from '../route.js';
+import { attemptList } from '../parts/attempts.js';
 import { Listing, PagedTable } from '../parts/listing.js';
 import { OUTCOME } from '../parts/outcome.js';
 import { duration, many, names, number, operand, time } from '../parts/text.js';
 import { badge, Card, code, documentLink, html, shown } from '../parts/view.js';
 import { placeColumn } from './conflicts.js';
-import { attemptList } from './tasks.js';
 
 const SUMMARY = {
   Began: ({ id, from_ms: from }) => html`<a href=${link('partition', { id })}>${time(from)}</a>`,

@@ -1,6 +1,7 @@
 // The services, and the results of their health checks.
 
 import { BUSY, useAnswer } from '../api.js';
+import { firing, hasCollection, hasPartOf } from '../live.js';
 import { link } from '../route.js';
 import { Tiles } from '../parts/counts.js';
 import { PagedTable } from '../parts/listing.js';
@@ -11,23 +12,54 @@ import { badge, Card, documentLink, html, shown } from '../parts/view.js';
 const SERVICES_MAX = 1_000;
 export const SERVICE_TONES = { available: 'good', unchecked: 'idle', degraded: 'warn', unavailable: 'bad' };
 
-export const useServices = () => useAnswer(`v1/services?limit=${SERVICES_MAX}`, { watch: 'services/', ...BUSY });
+const NO_ITEMS = { data: { items: [] } };
+
+/**
+ * The answer has the services `outside` the fleet, the `instances`, and the services `inside` that these make up. Each
+ * service has its `name`, its `state` and a `detail`.
+ */
+export function useServices() {
+  const [hasOutside, hasInstances] = [hasCollection('services'), hasPartOf('instances')];
+  const ofOutside = useAnswer(hasOutside && `v1/services?limit=${SERVICES_MAX}`, { watch: 'services/', ...BUSY });
+  const allInstances = { watch: 'instances/', allPages: true, ...BUSY };
+  const ofInside = useAnswer(hasInstances && 'v1/instances?limit=1000', allInstances);
+  const [checked, registered] = [hasOutside ? ofOutside : NO_ITEMS, hasInstances ? ofInside : NO_ITEMS];
+  const error = checked.error ?? registered.error;
+  if (!checked.data || !registered.data) return { error };
+  const instances = registered.data.items;
+  const inside = servicesOf(instances);
+  const outside = withAlerts(checked.data.items, inside);
+  return { error, data: { outside, inside, instances, next: checked.data.next } };
+}
+
+/** Only its alert tells of a service that no node ever checks, or that is not listed because it is invalid. */
+function withAlerts(items, inside) {
+  const services = new Map(items.map((it) => [it.name, { ...it, state: stateOfService(it), detail: lastCheck(it) }]));
+  for (const { subject: name, text } of firing('service_unavailable')) {
+    const known = services.get(name);
+    if (known?.last_check || !known && inside.some((it) => it.name === name.toLowerCase())) continue;
+    services.set(name, { health: 'unknown', ...known, name, state: 'unavailable', detail: text });
+  }
+  return [...services.values()];
+}
 
 /** A degraded service has failed its last check, but its breaker is still closed. */
-export function stateOfService({ available, health, last_check: check }) {
+function stateOfService({ available, health, last_check: check }) {
   if (available) return health === 'failing' ? 'degraded' : 'available';
   return check ? 'unavailable' : 'unchecked';
 }
 
-export function serviceCounts(states) {
-  const count = (state) => states.filter((it) => it === state).length;
+export function serviceCounts({ outside, inside }) {
+  const count = (state) => [...outside, ...inside].filter((it) => it.state === state).length;
   return Object.fromEntries(Object.keys(SERVICE_TONES).map((state) => [state, count(state)]));
 }
 
-export function lastCheck({ last_check: check }) {
+function lastCheck({ health, last_check: check }) {
   if (!check) return 'never';
-  const [result, age] = [answer(check.answer), duration(check.age_ms)];
-  return check.repeats ? `${result} on ${check.node}, unchanged for ${age}` : `${result}, ${age} ago on ${check.node}`;
+  if (!check.repeats) return `${answer(check.answer)}, ${duration(check.age_ms)} ago on ${check.node}`;
+  // The cause of the failures may have changed meanwhile.
+  const streak = ['failing', 'unconfirmed'].includes(health) ? 'failing' : 'unchanged';
+  return `${answer(check.answer)} on ${check.node}, ${streak} for ${duration(check.streak_ms)}`;
 }
 
 const COLUMNS = {
@@ -36,7 +68,7 @@ const COLUMNS = {
   Available: ({ available }) => (available ? 'yes' : 'no'),
   Breaker: ({ breaker }) => badge(breaker),
   Failures: ({ failures }) => failures,
-  'Last check': lastCheck,
+  'Last check': ({ detail }) => html`<span class="sentence">${detail}</span>`,
 };
 
 /** The same texts as in the command line. Keep them equal to `Display for Answer` in src/fleet/services/answer.rs. */
@@ -68,11 +100,8 @@ const INSTANCE_COLUMNS = {
   'Last result': (instance) => (instance.answer ? answer(instance.answer) : 'none'),
 };
 
-export const useInstances = () =>
-  useAnswer('v1/instances?limit=1000', { watch: 'instances/', allPages: true, ...BUSY });
-
 /** The services that have these instances. A service is degraded if only some of its instances work. */
-export function servicesOf(instances) {
+function servicesOf(instances) {
   return [...Map.groupBy(instances, ({ service }) => service.toLowerCase())].map(([name, all]) => {
     const working = all.filter(({ available, reachable }) => available && reachable).length;
     const state = working === all.length ? 'available' : working ? 'degraded' : 'unavailable';
@@ -82,16 +111,15 @@ export function servicesOf(instances) {
 
 /** A tile counts services, as the overview does: those with instances, and those outside the fleet. */
 export function Services({ state = '', host = '' }) {
-  const [outside, instances] = [useServices(), useInstances()];
-  const urgency = (service) => Object.keys(SERVICE_TONES).indexOf(stateOfService(service));
-  return shown(outside, ({ items, next }) => shown(instances, ({ items: all }) => {
-    const states = new Map(servicesOf(all).map(({ name, state }) => [name, state]));
-    const services = items.filter((service) => !host && (!state || stateOfService(service) === state));
-    const rows = all.filter((it) => (!host || it.node === host) &&
+  const urgency = (service) => Object.keys(SERVICE_TONES).indexOf(service.state);
+  return shown(useServices(), ({ outside, inside, instances, next }) => {
+    const states = new Map(inside.map(({ name, state }) => [name, state]));
+    const services = outside.filter((service) => !host && (!state || service.state === state));
+    const rows = instances.filter((it) => (!host || it.node === host) &&
       (!state || states.get(it.service.toLowerCase()) === state));
     const none = state || host ? 'No service matches.' : 'No services. See `folkmoot service add`.';
     return html`
-      <${Tiles} counts=${serviceCounts([...items.map(stateOfService), ...states.values()])} tones=${SERVICE_TONES}
+      <${Tiles} counts=${serviceCounts({ outside, inside })} tones=${SERVICE_TONES}
         current=${state} linkTo=${(state) => link('services', { state })} />
       ${next && html`<p class="note">This page shows only the first ${SERVICES_MAX} services.</p>`}
       ${(services.length > 0 || !rows.length) && html`<div class="card"><${PagedTable} label="Services"
@@ -100,5 +128,5 @@ export function Services({ state = '', host = '' }) {
         <${PagedTable} label="Instances" columns=${INSTANCE_COLUMNS}
           rows=${rows.sort((a, b) => a.available - b.available)} />
       <//>`}`;
-  }));
+  });
 }

@@ -5,27 +5,18 @@ import { BUSY, request, useAnswer } from '../api.js';
 import { editing } from '../live.js';
 import { link, submitTo } from '../route.js';
 import { Action, editHint } from '../parts/action.js';
+import { attemptList, gist, TASK_TONES, taskLink } from '../parts/attempts.js';
 import { Bar, Tiles } from '../parts/counts.js';
 import { Listing, PagedTable } from '../parts/listing.js';
-import { cut, duration, json, many, number, time } from '../parts/text.js';
-import { badge, code, documentLink, html, shown } from '../parts/view.js';
+import { duration, json, many, number, time } from '../parts/text.js';
+import { badge, code, html, shown } from '../parts/view.js';
 
 const QUEUES_PER_PAGE = 8;
 /** One request retries hundreds of tasks, and the voters decide each of them. */
 const RETRY_TIMEOUT_MS = 60_000;
-export const TASK_TONES = {
-  pending: 'waits',
-  claimed: 'busy',
-  running: 'busy',
-  done: 'good',
-  cancelled: 'idle',
-  failed: 'bad',
-};
 const STATES = Object.keys(TASK_TONES);
-const RETRIED = ['failed', 'cancelled'];
+export const RETRIED = ['failed', 'cancelled'];
 const BLOCKERS_SHOWN = 3;
-const OUTCOME_TONES = { ...TASK_TONES, lost: 'bad', given_back: 'idle' };
-const ATTEMPT_FLAGS = ['provisional', 'offline', 'lease_lost', 'overruled', 'input_lost', 'of_other_task'];
 
 /** The counts are cheap to read. A watch would send an event for each step of each task. */
 export const useQueues = (version) => useAnswer('v1/queues', { version });
@@ -85,15 +76,19 @@ function queueColumns(onDone, hasBlocked) {
   };
 }
 
+export const taskBadges = ({ state, stale, provisional, unfit, lease, cancel, blocked_by: blockers }) => [
+  badge(state, TASK_TONES[state]),
+  provisional && badge('provisional', 'warn'),
+  lease === 'expired' && badge('lease_expired', 'bad'),
+  cancel && TASK_TONES[state] === 'busy' && badge('being_cancelled', 'warn'),
+  blockers && badge('blocked', blockers[0].stuck ? 'bad' : 'waits'),
+  unfit && badge('unfit', 'bad'),
+  stale?.length > 0 && badge('stale', 'warn'),
+];
+
 const taskColumns = (onDone) => ({
-  Task: ({ id }) => documentLink(`tasks/${id}`, id),
-  State: ({ state, stale, provisional, unfit, blocked_by: blockers }) => [
-    badge(state, TASK_TONES[state]),
-    provisional && badge('provisional', 'warn'),
-    blockers && badge('blocked', blockers[0].stuck ? 'bad' : 'waits'),
-    unfit && badge('unfit', 'bad'),
-    stale?.length > 0 && badge('stale', 'warn'),
-  ],
+  Task: ({ id }) => taskLink(id),
+  State: taskBadges,
   ...(editing.value && {
     Action: ({ id, state }) => RETRIED.includes(state) && html`<${Retry} ...${{ id, onDone }} />`,
   }),
@@ -109,33 +104,30 @@ function attemptCell({ attempt, max_attempts: limit, attempts }) {
   return attempts.length > 0 ? html`<details><summary>${count}</summary>${attemptList(attempts)}</details>` : count;
 }
 
-/** Who ran each attempt, where, when, and with what outcome. */
-export function attemptList(attempts) {
-  const line = ({ worker, host, started_ms: started, ended_ms: ended, outcome, error, result, ...flags }) => html`<li>
-    ${badge(outcome, OUTCOME_TONES[outcome])} ${worker}${host && ` at ${host}`}${started != null && `, ${time(started)}`}
-    ${started != null && ended >= started && `, ${duration(ended - started)}`}
-    ${ATTEMPT_FLAGS.filter((flag) => flags[flag]).map((flag) => [' ', badge(flag, 'warn')])}
-    ${error && [' ', code(cut(error, 120))]}${result != null && [' ', code(`result: ${json(result, 60)}`)]}
-  </li>`;
-  return html`<ul class="writes">${attempts.map(line)}</ul>`;
+export function waitsFor(blockers, shownMax = BLOCKERS_SHOWN) {
+  const reason = ({ state, stuck }) => (stuck && state === 'pending' ? 'stuck' : (state ?? 'missing'));
+  const one = (it, at) => html`${at > 0 && ', '}${taskLink(it.id)} (${reason(it)})`;
+  const more = blockers.length - shownMax;
+  return html`waits for ${blockers.slice(0, shownMax).map(one)}${more > 0 && ` and ${number(more)} more`}`;
 }
 
-function waitsFor(blockers) {
-  const reason = ({ state, stuck }) => (stuck && state === 'pending' ? 'stuck' : (state ?? 'missing'));
-  const one = (it, at) => html`${at > 0 && ', '}<a href=${link('tasks', { prefix: it.id })}>${it.id}</a> (${reason(it)})`;
-  const more = blockers.length - BLOCKERS_SHOWN;
-  return html`waits for ${blockers.slice(0, BLOCKERS_SHOWN).map(one)}${more > 0 && ` and ${number(more)} more`}`;
+/** The latest `error` and `result` of a task. Until the voters have settled a report, only its attempt has them. */
+export function reportOf(task) {
+  const saved = !task.offline && task.attempts.findLast((it) => it.provisional && (it.error ?? it.result) != null);
+  if (saved) return { error: saved.error, result: saved.result };
+  return { error: task.state === 'done' ? null : task.error, result: task.result };
 }
 
 function details(task) {
-  if (task.unfit) return task.unfit;
-  if (task.blocked_by) return waitsFor(task.blocked_by);
-  if (task.error) return code(`error: ${cut(task.error, 120)}`);
-  const field = ['result', 'progress', 'payload'].find((name) => task[name] != null);
-  return field && code(`${field}: ${json(task[field], 60)}`);
+  if (task.unfit) return html`<p class="long">${task.unfit}</p>`;
+  if (task.blocked_by) return html`<p class="long">${waitsFor(task.blocked_by)}</p>`;
+  const { error, ...values } = { ...task, ...reportOf(task) };
+  if (error) return code(`error: ${gist(error)}`);
+  const field = ['result', 'progress', 'payload'].find((name) => values[name] != null);
+  return field && code(`${field}: ${json(values[field], 60)}`);
 }
 
-function Retry({ id, onDone }) {
+export function Retry({ id, onDone }) {
   const path = `v1/tasks/${encodeURIComponent(id)}`;
   const send = (isPreview) => (isPreview ? request('GET', path) : request('POST', `${path}/retry`));
   const show = (task) => html`<p>The task ${code(id)} will run again.</p>${details(task)}`;

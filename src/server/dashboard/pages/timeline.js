@@ -1,6 +1,6 @@
 // The audit of this node, the newest record first: for the whole fleet, or for one host with what it runs.
 
-import { BUSY, useAnswer } from '../api.js';
+import { BUSY, useAnswer, ZONE } from '../api.js';
 import { isAdmin } from '../live.js';
 import { link, submitTo, withQuery } from '../route.js';
 import { Listing } from '../parts/listing.js';
@@ -41,12 +41,12 @@ export function Timeline({ host = '', prefix = '', from = '', to = '' }) {
   const note = ({ unreadable }) => unreadable?.length > 0 && html`<p class="note">
     ${many(unreadable.length, 'record')} cannot be read. Run ${code('folkmoot timeline verify')}.
   </p>`;
-  const query = { newest: true, host, prefix, since_ms: Date.parse(from), until_ms: Date.parse(to) };
+  const query = { newest: true, host, prefix, from, to, zone: ZONE };
   return html`<form onSubmit=${submitTo('timeline')}>
       <label class="wide">Host<input name="host" defaultValue=${host} /></label>
       <label class="wide">Document begins with<input name="prefix" defaultValue=${prefix} placeholder="vms/" /></label>
-      <label class="wide">From<input name="from" type="datetime-local" defaultValue=${from} /></label>
-      <label class="wide">To<input name="to" type="datetime-local" defaultValue=${to} /></label>
+      <label class="wide">Since<input name="from" defaultValue=${from} placeholder="yesterday 14:03" /></label>
+      <label class="wide">Until<input name="to" defaultValue=${to} placeholder="2h ago" /></label>
       <button>Find</button>
     </form>
     ${host && html`<${Work} host=${host} />`}

@@ -1,12 +1,13 @@
 // One VM: what is wrong with it, the hosts that run it, its configuration, and its latest changes.
 
 import { BUSY, useAnswer } from '../api.js';
+import { firing } from '../live.js';
 import { link } from '../route.js';
 import { bytes, names, pairs } from '../parts/text.js';
 import { badge, Card, code, html, prose, shown, Table } from '../parts/view.js';
 import { ChangeList } from './changes.js';
 import { hostLink } from './timeline.js';
-import { hostsOf, sizeOf, trouble, unconfirmed, VM_TONES, vmBadge } from './vms.js';
+import { hostsOf, sizeOf, stateOfVm, trouble, unconfirmed, VM_TONES, vmBadge } from './vms.js';
 
 const ADVICE = {
   split: 'Two copies can damage the disks. End the VM’s process on each host without the lease. Then report that ' +
@@ -15,13 +16,22 @@ const ADVICE = {
     '`folkmoot vm run`.',
   unreachable: 'The VM may still run. If its host cannot renew the lease, another worker can take the VM. Run ' +
     '`folkmoot doctor` on the host.',
+  stray: 'No other worker gets it meanwhile. End the VM on that host, and report that with `folkmoot vm stop`.',
+  crashing: 'Read the output of its supervisor, and remove the cause. Then run `folkmoot vm start`.',
+  down: 'Start a supervisor, or read the output of one that runs. To leave the VM off, run `folkmoot vm stop`.',
 };
+
+/** An alert has the exact commands. But it needs some seconds to fire, and a limited token sees none. */
+function adviceFor(vm) {
+  const alert = vm.fault && firing(`vm_${vm.fault}`).find(({ subject }) => subject === vm.id);
+  return alert?.advice ?? ADVICE[stateOfVm(vm)];
+}
 
 export function Vm({ id = '' }) {
   const name = `vms/${id}`;
   return shown(useAnswer(`v1/vms/${encodeURIComponent(id)}`, { watch: name, ...BUSY }), (vm) => html`
-    ${trouble(vm) && html`<div class="verdict ${VM_TONES[vm.condition]}">
-      <h2>${trouble(vm)}</h2><p>${prose(ADVICE[vm.condition])}</p>
+    ${trouble(vm) && html`<div class="verdict ${VM_TONES[stateOfVm(vm)]}">
+      <h2>${trouble(vm)}</h2><p>${prose(adviceFor(vm))}</p>
     </div>`}
     ${Object.keys(vm.unconfirmed ?? {}).map((host) => html`<p class="note">
       This VM has moved to ${vm.host}, and ${unconfirmed(vm, host)}. Start that host again, or make sure that it is off

@@ -74,7 +74,8 @@ export function Matrix({ members, writers }) {
 function cell(member, count, writer) {
   if (member.node === writer.node && !count) return html`<td class="own"></td>`;
   if (!member.lacks) return html`<td title="${member.name} has not reported to this node">?</td>`;
-  if (!count && writer.node && isAway(writer)) {
+  // Former members have no `node`. The node counts nothing between two members that it cannot reach.
+  if (!count && isAway(writer.node ? writer : member)) {
     return html`<td title="This node cannot see the new writes of ${writer.name}">?</td>`;
   }
   const tone = !count ? 'whole' : stateOf(member) === 'alive' ? '' : isReached(member) ? 'warn' : 'bad';

@@ -1,7 +1,7 @@
 // Tables with pages. The browser holds one page at a time, so the size of a collection does not matter.
 
-import { useState } from '../vendor/hooks.js';
 import { useAnswer } from '../api.js';
+import { useRemembered } from '../place.js';
 import { withQuery } from '../route.js';
 import { html, prose, shown, Table } from './view.js';
 
@@ -13,7 +13,7 @@ export function Listing(props) {
 }
 
 function Pages({ path, query, cursor = 'after', watch, everyMs, pauseMs, note, none, rowsOf, ...table }) {
-  const [cursors, setCursors] = useState([]);
+  const [cursors, setCursors] = useRemembered(withQuery(path, query ?? {}), []);
   const url = withQuery(path, { ...query, limit: ROWS_MAX, [cursor]: cursors.at(-1) });
   const answer = useAnswer(url, { watch, everyMs, pauseMs });
   const next = answer.data?.next;
@@ -32,7 +32,7 @@ function Pages({ path, query, cursor = 'after', watch, everyMs, pauseMs, note, n
 
 /** A list that the browser already has. */
 export function PagedTable({ rows, rowsMax = ROWS_MAX, ...table }) {
-  const [wanted, setPage] = useState(0);
+  const [wanted, setPage] = useRemembered(table.label, 0);
   const last = Math.max(0, Math.ceil(rows.length / rowsMax) - 1);
   const page = Math.min(wanted, last);
   return html`<${Table} ...${table} rows=${rows.slice(page * rowsMax, (page + 1) * rowsMax)} />

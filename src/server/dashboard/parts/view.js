@@ -24,8 +24,6 @@ export function documentLink(name, text = name) {
 }
 
 export const code = (text) => html`<code>${text}</code>`;
-/** One line of details. A longer text is cut off. */
-export const brief = (text) => html`<p class="muted brief" title=${text}>${text}</p>`;
 export const empty = (text) => html`<p class="empty">${text}</p>`;
 
 /** A backtick between the quotes of a command belongs to a name, and does not end the command. */
