@@ -1,5 +1,7 @@
 //! Runs the user's part of a scenario: writes its first documents, gives the actors their turns, and checks its
-//! invariants. Locks, quorum fields and reservations use the same workflows as a real node.
+//! invariants. Locks, quorum fields, reservations and tasks use the same workflows as a real node.
+
+mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,11 +17,13 @@ use folkmoot_fleet::capacity::{self, Amounts, Capacities};
 use folkmoot_fleet::deciding::{DecideError, decide};
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::{LockError, held_error, propose_lock_change, renew};
+use folkmoot_fleet::tasks::{COLLECTION as TASKS, Claim};
 use folkmoot_fleet::write::WriteError;
 use folkmoot_fleet::{Host, handover};
 use serde_json::{Map, Value as Json};
 
-use super::actor::{Action, Change, Lock, Turn};
+use super::actor::{Action, Actor, Change, Lock, Turn};
+use super::deletion::prepare_deletion;
 use super::driver::Driver;
 use super::evidence::{describe, has_op};
 use super::flows::SimHost;
@@ -59,6 +63,8 @@ pub struct Acting {
     checked: BTreeSet<usize>,
     /// The holders of each lock.
     holders: BTreeMap<String, Holders>,
+    /// True once it is known that an actor creates or claims tasks.
+    uses_tasks: bool,
 }
 
 /// An actor on one node.
@@ -72,6 +78,40 @@ struct ActorCopy {
     kept: Option<(u64, u64)>,
     /// The fencing token of the current turn.
     token: Option<u64>,
+}
+
+/// The lock or the task that an actor holds in its turn.
+#[derive(Clone, Copy)]
+struct Held<'a> {
+    token: u64,
+    writes_may_be_missing: bool,
+    claim: Option<&'a Claim<Duration>>,
+}
+
+/// What an actor has decided to do in its turn.
+struct Steps {
+    action: Action,
+    /// The new values of quorum fields, which the action no longer has.
+    decided: Fields,
+    /// False for the write of an actor that did not get its lock.
+    is_main: bool,
+}
+
+/// The reason why a turn ends early.
+enum Halt {
+    /// A later turn may get further.
+    Stopped(String),
+    /// The actor has a mistake, which ends the run.
+    Failed(String),
+}
+
+impl Halt {
+    fn report(self, host: &SimHost, copy: usize) {
+        host.report(move |programs, world| match self {
+            Self::Stopped(cause) => programs.acting.actor_is_stopped(world, copy, cause),
+            Self::Failed(cause) => programs.acting.actor_fails(world, copy, &cause),
+        });
+    }
 }
 
 /// Takes or renews the lock. Returns its token, and whether earlier writes may be missing.
@@ -128,11 +168,8 @@ async fn decide_first_values(host: SimHost, documents: Vec<(Address, Fields)>) {
     host.report(move |programs, _| programs.acting.setup = Some(setup));
 }
 
-/// Reserves, decides, writes and releases. `decided` has the new values of quorum fields. `is_main` is false for the
-/// write of an actor that did not get its lock.
-async fn perform(host: &SimHost, copy: usize, action: Action, decided: Fields, is_main: bool) {
-    let fail = |cause: String| host.report(move |programs, world| programs.acting.actor_fails(world, copy, &cause));
-    let stop = |cause: String| host.report(move |programs, world| programs.acting.actor_is_stopped(world, copy, cause));
+/// Reserves, decides, writes, creates tasks and releases.
+async fn perform(host: &SimHost, copy: usize, Steps { action, decided, is_main }: Steps) -> Result<(), Halt> {
     let wrote = |document: String, change: String| {
         host.report(move |programs, world| programs.acting.actor_wrote(world, copy, document, change, is_main));
     };
@@ -140,34 +177,37 @@ async fn perform(host: &SimHost, copy: usize, action: Action, decided: Fields, i
     if let Some((worker, amounts)) = &action.reserve
         && let Err(error) = capacities.place(worker, &action.document, amounts).await
     {
-        return stop(format!("it got no reservation: {error}"));
+        return Err(Halt::Stopped(format!("it got no reservation: {error}")));
     }
     host.sleep(THINKING).await;
     if !decided.is_empty() || !action.test.is_empty() {
         let change = format!("a quorum sets {}", Json::from(decided.clone()));
-        let address = match writable(&action.document) {
-            Ok(address) => address,
-            Err(cause) => return fail(cause),
-        };
+        let address = writable(&action.document).map_err(Halt::Failed)?;
         match swap(host, &address, action.test.clone(), decided).await {
             Ok(()) => wrote(action.document.clone(), change),
-            Err(error @ (DecideError::Field { .. } | DecideError::Invalid(_))) => return fail(error.to_string()),
-            Err(error) => return stop(error.to_string()),
+            Err(error @ (DecideError::Field { .. } | DecideError::Invalid(_))) => {
+                return Err(Halt::Failed(error.to_string()));
+            }
+            Err(error) => return Err(Halt::Stopped(error.to_string())),
         }
     }
     let own = [(action.document.clone(), action.changes)].into_iter().chain(action.also);
     let changes = Vec::from_iter(own.flat_map(|(name, all)| all.into_iter().map(move |change| (name.clone(), change))));
+    for (name, change) in &changes {
+        if *change == Change::Delete && collection_of(name) == TASKS {
+            prepare_deletion_of_task(host, name).await?;
+        }
+    }
     let plan = |replica: &Replica| -> Result<Vec<_>, String> {
         changes.iter().map(|(name, change)| write_of(name, change, replica)).collect()
     };
-    let writes: Vec<(Address, Write)> = match host.read_replica(plan) {
-        Ok(writes) => writes,
-        Err(cause) => return fail(cause),
-    };
+    let writes: Vec<(Address, Write)> = host.read_replica(plan).map_err(Halt::Failed)?;
     let before = host.read_replica(Replica::own_seq);
     match if writes.is_empty() { Ok(()) } else { host.write(&writes) } {
         Ok(()) if writes.is_empty() => {}
-        Ok(()) if host.read_replica(Replica::own_seq) == before => stop("its write changed nothing".into()),
+        Ok(()) if host.read_replica(Replica::own_seq) == before => {
+            Halt::Stopped("its write changed nothing".into()).report(host, copy);
+        }
         Ok(()) => {
             let mut told = BTreeMap::<&String, Vec<String>>::new();
             for ((name, change), (_, write)) in changes.iter().zip(&writes) {
@@ -178,20 +218,33 @@ async fn perform(host: &SimHost, copy: usize, action: Action, decided: Fields, i
             }
             told.into_iter().for_each(|(name, changes)| wrote(name.clone(), changes.join(", ")));
         }
-        Err(error @ WriteError::Plan { .. }) => return fail(format!("the node refuses its write: {error}")),
-        Err(error) => return stop(error.to_string()),
+        Err(error @ WriteError::Plan { .. }) => {
+            return Err(Halt::Failed(format!("the node refuses its write: {error}")));
+        }
+        Err(error) => return Err(Halt::Stopped(error.to_string())),
     }
     let last = host.read_replica(|replica| (replica.id(), replica.own_seq()));
-    if host.wait_durable().await.is_err() {
-        return;
-    }
+    host.wait_durable().await.map_err(|error| Halt::Stopped(error.to_string()))?;
     if last.1 > before {
         host.report(move |programs, world| programs.acting.actor_is_acknowledged(world, copy, last));
+    }
+    for (id, spec) in &action.create {
+        tasks::create(host, copy, id, spec).await?;
     }
     if let Some(worker) = &action.release
         && let Err(error) = capacities.release(worker, &action.document).await
     {
-        stop(format!("its release failed: {error}"));
+        return Err(Halt::Stopped(format!("its release failed: {error}")));
+    }
+    Ok(())
+}
+
+async fn prepare_deletion_of_task(host: &SimHost, name: &str) -> Result<(), Halt> {
+    let address = writable(name).map_err(Halt::Failed)?;
+    match prepare_deletion(host, &address).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Halt::Stopped(format!("it could not delete {name}, which kept changing"))),
+        Err(error) => Err(Halt::Stopped(format!("it could not delete {name}: {error}"))),
     }
 }
 
@@ -240,6 +293,7 @@ impl Acting {
     /// Plans the first turn of each copy of each actor.
     pub(super) fn plan(&mut self, world: &mut World) {
         self.collections = world.plan.scenario.known_collections();
+        self.uses_tasks = world.plan.scenario.actors.iter().any(Actor::uses_tasks);
         for (index, actor) in world.plan.scenario.actors.clone().into_iter().enumerate() {
             for host in actor.homes(world.plan.scenario.cluster.nodes) {
                 // Each copy has its own random numbers, so that `shrink` can remove the others.
@@ -279,6 +333,7 @@ impl Acting {
         let every_us = actor.every.as_us();
         let lock = actor.lock.clone();
         let holder = actor.name.clone();
+        let is_worker = actor.claim.is_some();
         let gap_us = every_us / 2 + self.copies[copy].rng.below(every_us);
         world.after(gap_us, Next::Turn { copy });
         let subject = format!("{SUBJECT}{copy}");
@@ -287,6 +342,9 @@ impl Acting {
         }
         self.copies[copy].turns += 1;
         self.first_turn_us.get_or_insert(world.now_us);
+        if is_worker {
+            return self.begin_work(world, copy);
+        }
         let Some(lock) = lock else { return self.actor_decides(world, copy, None) };
         self.note_attempt(world);
         let kept = kept.filter(|(generation, _)| *generation == world.hosts[host].generation).map(|(_, token)| token);
@@ -337,55 +395,82 @@ impl Acting {
         world.record_verdict(host, verdict);
     }
 
+    /// Runs the rest of a turn, after the actor has asked for its lock if it has one.
     fn actor_decides(&mut self, world: &mut World, copy: usize, grant: Option<(u64, bool)>) {
-        let token = grant.map(|(token, _)| token);
-        let writes_may_be_missing = matches!(grant, Some((_, true)));
-        self.copies[copy].token = token;
-        let random = self.copies[copy].rng.below(1_000_000);
-        let ActorCopy { actor: index, host, turns, .. } = self.copies[copy];
-        let actor = &world.plan.scenario.actors[index];
-        let collections = &self.collections;
-        let documents = &documents_at(world, host, |collection| {
-            collections.contains(collection) || actor.is_closure() && check_writable(collection).is_ok()
-        });
-        let now_ms = world.now(host).wall_ms as i64 - EPOCH_MS as i64;
-        let turn = Turn { node: host, number: turns, now_ms, random, token, writes_may_be_missing, documents };
-        let is_main = actor.lock.is_none() || token.is_some();
-        let unlock = actor.lock.as_ref().filter(|lock| !lock.keep).map(|lock| lock.name.clone()).zip(token);
-        let mut action = match actor.decide(&turn, collections) {
-            Ok(action) => action,
+        let held = grant.map(|(token, writes_may_be_missing)| Held { token, writes_may_be_missing, claim: None });
+        let steps = match self.decide_turn(world, copy, held) {
+            Ok(steps) => steps,
             Err(cause) => return self.actor_fails(world, copy, &cause),
         };
-
-        for worker in action.iter().flat_map(|it| it.reserve.iter().map(|(worker, _)| worker).chain(&it.release)) {
-            if let Err(cause) = world.plan.scenario.check_worker(worker) {
-                return self.actor_fails(world, copy, &cause);
-            }
-        }
-        if action.is_none() && is_main {
-            self.actor_is_stopped(world, copy, "its condition was false".into());
-        }
-        let mut decided = Fields::new();
-        if let Some(Action { document, changes, .. }) = &mut action {
-            self.note_attempt(world);
-            changes.retain_mut(|change| {
-                let Change::Patch(Json::Object(patch)) = change else { return true };
-                let (plain, of_quorum) = world.plan.scenario.split_quorum(document, patch);
-                let stays = of_quorum.is_empty() || !plain.is_empty();
-                *patch = plain;
-                decided.extend(of_quorum);
-                stays
-            });
-        }
+        let ActorCopy { actor, host, token, .. } = self.copies[copy];
+        let lock = world.plan.scenario.actors[actor].lock.as_ref();
+        let unlock = lock.filter(|lock| !lock.keep).map(|lock| lock.name.clone()).zip(token);
         world.begin_flow(host, Some(format!("{SUBJECT}{copy}")), |sim_host| async move {
-            if let Some(action) = action {
-                perform(&sim_host, copy, action, decided, is_main).await;
+            if let Some(steps) = steps
+                && let Err(halt) = perform(&sim_host, copy, steps).await
+            {
+                halt.report(&sim_host, copy);
             }
             if let Some((name, token)) = unlock {
                 // If this fails, the lease ends by itself.
                 let _ = propose_lock_change(&sim_host, &name, LockChange::Release { token }).await;
             }
         });
+    }
+
+    /// Shows an actor the state of its node, and asks what it does. An error is a mistake of the actor.
+    fn decide_turn(&mut self, world: &mut World, copy: usize, held: Option<Held<'_>>) -> Result<Option<Steps>, String> {
+        let token = held.map(|held| held.token);
+        let claim = held.and_then(|held| held.claim);
+        self.copies[copy].token = token;
+        let ActorCopy { actor: index, host, turns, .. } = self.copies[copy];
+        let is_closure = world.plan.scenario.actors[index].is_closure();
+        let mut documents = documents_at(world, host, |collection| {
+            self.collections.contains(collection) || is_closure && check_writable(collection).is_ok()
+        });
+        self.show_tasks(world, host, &mut documents);
+        let no_results = BTreeMap::new();
+        let turn = Turn {
+            node: host,
+            number: turns,
+            now_ms: world.now(host).wall_ms as i64 - EPOCH_MS as i64,
+            random: self.copies[copy].rng.below(1_000_000),
+            token,
+            writes_may_be_missing: held.is_some_and(|held| held.writes_may_be_missing),
+            task: claim.map(|claim| &claim.task),
+            results: claim.map_or(&no_results, |claim| &claim.results),
+            documents: &documents,
+        };
+        let scenario = &world.plan.scenario;
+        let is_main = scenario.actors[index].lock.is_none() || token.is_some();
+        let Some(mut action) = scenario.actors[index].decide(&turn, &self.collections)? else {
+            if is_main {
+                self.actor_is_stopped(world, copy, "its condition was false".into());
+            }
+            return Ok(None);
+        };
+
+        for worker in action.reserve.iter().map(|(worker, _)| worker).chain(&action.release) {
+            scenario.check_worker(worker)?;
+        }
+        if action.report.is_some() && claim.is_none() {
+            return Err("it reports on a task, but has no `claim`".into());
+        }
+        if !action.create.is_empty() {
+            scenario.check_workload_has_no_tasks()?;
+            self.uses_tasks = true;
+        }
+        self.note_attempt(world);
+        let mut decided = Fields::new();
+        action.changes.retain_mut(|change| {
+            let Change::Patch(Json::Object(patch)) = change else { return true };
+            let (plain, of_quorum) = scenario.split_quorum(&action.document, patch);
+            let stays = of_quorum.is_empty() || !plain.is_empty();
+            *patch = plain;
+            decided.extend(of_quorum);
+            stays
+        });
+        Ok(Some(Steps { action, decided, is_main }))
     }
 
     /// The node has acknowledged the writes of a turn, which end at `last`.
@@ -436,8 +521,9 @@ impl Acting {
             return;
         }
         let invariant = &world.plan.scenario.invariants[index];
-        let documents = documents_at(world, host, |collection| invariant.reads(collection));
-        match invariant.check(&self.collections, &documents) {
+        let mut documents = documents_at(world, host, |collection| invariant.reads(collection));
+        self.show_tasks(world, host, &mut documents);
+        match world.plan.scenario.invariants[index].check(&self.collections, &documents) {
             Ok(was_checked) => self.checked.extend(was_checked.then_some(index)),
             Err(breach) => {
                 let oracle = if breach.is_error { "expression" } else { "invariant" };

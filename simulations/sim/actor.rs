@@ -1,19 +1,26 @@
 //! The user's own clients. Each one is a table `[[actor]]`, or a closure. `acting.rs` runs them.
 
-use std::collections::BTreeSet;
+mod tasks;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::capacity::Amounts;
+use folkmoot_fleet::tasks::COLLECTION as TASKS;
+pub use folkmoot_fleet::tasks::{Ended, Task, TaskSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
+pub use self::tasks::{Claim, Fail, NewTask};
 use super::expression::{Expression, Template, Variables};
 use super::invariant::{Closure, Documents, add_document, lists};
 use super::names::{self, node_name};
 
 /// The variables of `document`. All other expressions also have `doc` and `id`.
 pub(super) const VARIABLES: [&str; 6] = ["node", "turn", "now_ms", "random", "token", "writes_may_be_missing"];
+/// The further variable of an actor that has a `claim`.
+pub(super) const TASK: &str = "task";
 
 /// A program that runs on some nodes. In each turn, it reads the state of its node, and may write some documents.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -34,7 +41,9 @@ pub struct Actor {
     pub turns: Option<u64>,
     /// The lock that the actor takes before it reads.
     pub lock: Option<Lock>,
-    /// The actor writes only if this is true.
+    /// The actor claims a task before it reads, and reports on it at the end of the turn.
+    pub claim: Option<Claim>,
+    /// The actor writes and creates tasks only if this is true.
     #[serde(rename = "if")]
     pub condition: Option<Expression>,
     /// The document that it writes.
@@ -63,6 +72,13 @@ pub struct Actor {
     pub reserve: Option<Reserve>,
     /// The worker on which the actor releases the reservation of the document, after it has written.
     pub release: Option<Template>,
+    /// The tasks that the actor creates, one after another, after it has written.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub create: Vec<NewTask>,
+    /// Gives the result of the claimed task. The default is null.
+    pub complete: Option<Expression>,
+    /// Lets the attempt fail instead.
+    pub fail: Option<Fail>,
     #[serde(skip)]
     closure: Option<Closure<Decide>>,
 }
@@ -122,18 +138,24 @@ pub struct Turn<'a> {
     pub now_ms: i64,
     /// A number below a million that the seed draws.
     pub random: u64,
-    /// The fencing token of its lock. `None` if it has no lock, or did not get it.
+    /// The fencing token of its lock or task, which is 0 for a task that it got without a quorum. `None` if it holds
+    /// neither.
     pub token: Option<u64>,
-    /// True if it has just got its lock, and its node may lack writes of the earlier holders.
+    /// True if it has just got its lock or task, and its node may lack writes of the earlier holders.
     pub writes_may_be_missing: bool,
-    /// The documents of its node. A closure gets all collections that are not Folkmoot's own.
+    /// The task that it has claimed. An actor with a [`Claim`] decides only in the turns in which it gets one.
+    pub task: Option<&'a Task>,
+    /// The result of each prerequisite of that task, by its id.
+    pub results: &'a BTreeMap<String, Json>,
+    /// The documents of its node. A closure gets all collections that are not Folkmoot's own. Once actors use tasks,
+    /// each document in `tasks` is a [`Task`] as JSON.
     pub documents: &'a Documents,
 }
 
 /// The steps of an actor in one turn.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Action {
-    /// The document, as `collection/id`.
+    /// The document, as `collection/id`. It may be empty if the turn only creates tasks, or reports on one.
     pub document: String,
     /// They are applied together.
     pub changes: Vec<Change>,
@@ -146,6 +168,10 @@ pub struct Action {
     pub reserve: Option<(String, Amounts)>,
     /// The worker on which the reservation of the document is released afterwards.
     pub release: Option<String>,
+    /// The id and the spec of each task to create after the write. An id that the node already has is skipped.
+    pub create: Vec<(String, TaskSpec)>,
+    /// How the claimed task ends. By default, it is done with the result null.
+    pub report: Option<Ended>,
 }
 
 /// A change of a document. All but `Delete` create a missing document.
@@ -175,6 +201,7 @@ impl Default for Actor {
             until: None,
             turns: None,
             lock: None,
+            claim: None,
             condition: None,
             document: None,
             put: None,
@@ -188,6 +215,9 @@ impl Default for Actor {
             otherwise: None,
             reserve: None,
             release: None,
+            create: Vec::new(),
+            complete: None,
+            fail: None,
             closure: None,
         }
     }
@@ -222,10 +252,11 @@ impl Actor {
         [vec![Target { document, put, patch, incr, add, remove, delete }], also].concat()
     }
 
-    /// The collections of its documents.
+    /// The collections of its documents and tasks.
     pub(super) fn collections(&self) -> impl Iterator<Item = &str> {
         let documents = self.document.iter().chain(self.also.iter().filter_map(|target| target.document.as_ref()));
-        documents.filter_map(|document| Some(document.start().split_once('/')?.0))
+        let written = documents.filter_map(|document| Some(document.start().split_once('/')?.0));
+        written.chain(self.uses_tasks().then_some(TASKS))
     }
 
     /// Each expression besides those of its [targets](Actor::targets), with the path of its key.
@@ -249,7 +280,17 @@ impl Actor {
         variables.extend(
             VARIABLES.map(str::to_owned).into_iter().zip(values.into_iter().chain([json!(turn.writes_may_be_missing)])),
         );
-        let lacks_lock = self.lock.is_some() && token.is_none();
+        let Some(task) = turn.task else { return self.action(turn, variables) };
+        let mut task = json!(task);
+        task["results"] = json!(turn.results);
+        variables.insert(TASK.to_owned(), task);
+        let report = Some(self.report(&variables)?);
+        Ok(Some(Action { report, ..self.action(turn, variables)?.unwrap_or_default() }))
+    }
+
+    /// What the turn writes and creates.
+    fn action(&self, turn: &Turn<'_>, mut variables: Variables) -> Result<Option<Action>, String> {
+        let lacks_lock = self.lock.is_some() && turn.token.is_none();
         if lacks_lock && self.otherwise.is_none() {
             return Ok(None);
         }
@@ -259,7 +300,10 @@ impl Actor {
         if !lacks_lock && comes_first && !holds(&variables)? {
             return Ok(None);
         }
-        let document = self.document.as_ref().ok_or("it has no `document`")?.fill(&variables)?;
+        let Some(document) = &self.document else {
+            return Ok(Some(Action { create: self.new_tasks(&variables)?, ..Action::default() }));
+        };
+        let document = document.fill(&variables)?;
         add_document(&mut variables, turn.documents, &document);
         if let Some(otherwise) = self.otherwise.as_ref().filter(|_| lacks_lock) {
             let changes = vec![Change::Patch(otherwise.object(&variables)?.into())];
@@ -275,7 +319,8 @@ impl Actor {
             Ok((target.document.as_ref().ok_or("it has no `document`")?.fill(&variables)?, target.changes(&variables)?))
         };
         let mut also = self.targets().iter().map(write).collect::<Result<Vec<_>, _>>()?;
-        Ok(Some(Action { document, changes: also.remove(0).1, test, also, reserve, release }))
+        let create = self.new_tasks(&variables)?;
+        Ok(Some(Action { document, changes: also.remove(0).1, test, also, reserve, release, create, report: None }))
     }
 }
 

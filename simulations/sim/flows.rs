@@ -115,6 +115,12 @@ struct Loan {
     violation: Option<Violation>,
 }
 
+/// The documents that a workflow may have written, in the ops after `from`.
+struct Written {
+    from: u64,
+    documents: Vec<String>,
+}
+
 fn register(wakers: &mut Vec<Waker>, context: &Context<'_>) {
     if !wakers.iter().any(|waker| waker.will_wake(context.waker())) {
         wakers.push(context.waker().clone());
@@ -563,6 +569,40 @@ impl World {
         }
     }
 
+    /// Reads from a host with code that is written for workflows. Returns `None` if the host is off.
+    pub(super) fn read_as_workflow<R>(&mut self, host: usize, read: impl FnOnce(&SimHost) -> R) -> Option<R> {
+        let (result, written) = self.lend_replica(host, None, read)?;
+        assert!(written.is_none(), "only the driver can carry out what a write causes");
+        Some(result)
+    }
+
+    fn lend_replica<R>(
+        &mut self,
+        host: usize,
+        subject: Option<String>,
+        act: impl FnOnce(&SimHost) -> R,
+    ) -> Option<(R, Option<Written>)> {
+        let now = self.now(host);
+        let at_us = self.measured_us();
+        let process = self.hosts[host].process.as_mut()?;
+        let replica = process.replica.take()?;
+        let ledger = std::mem::take(&mut self.ledger);
+        let state = &process.sim_host.0;
+        let from = replica.own_seq();
+        *locked(&state.now) = now;
+        *locked(&state.loan) = Some(Loan { replica, ledger, subject, at_us, written: None, violation: None });
+        let result = act(&process.sim_host);
+        let Loan { replica, ledger, subject, written, violation, .. } = locked(&state.loan).take()?;
+        process.replica.give_back(replica);
+        self.ledger = ledger;
+        self.record_verdict(host, violation.map_or(Ok(()), Err));
+        // These two tasks delete with plain writes.
+        let has_written = self.hosts[host].replica().is_some_and(|replica| replica.own_seq() > from);
+        self.probes.reached_if(Probe::CacheCopyDeleted, has_written && subject.as_deref() == Some("cache"));
+        self.probes.reached_if(Probe::TaskDeleted, has_written && subject.as_deref() == Some("retention"));
+        Some((result, written.map(|documents| Written { from, documents })))
+    }
+
     /// Schedules the host's workflows to run when its clock reaches `at`.
     fn wake_at(&mut self, host: usize, at: Duration) {
         // Round up, because a third of a lease can end between two microseconds.
@@ -607,27 +647,9 @@ impl Driver {
         subject: Option<String>,
         act: impl FnOnce(&SimHost) -> R,
     ) -> Option<R> {
-        let now = self.world.now(host);
-        let at_us = self.world.measured_us();
-        let world = &mut self.world;
-        let process = world.hosts[host].process.as_mut()?;
-        let replica = process.replica.take()?;
-        let ledger = std::mem::take(&mut world.ledger);
-        let state = &process.sim_host.0;
-        let from = replica.own_seq();
-        *locked(&state.now) = now;
-        *locked(&state.loan) = Some(Loan { replica, ledger, subject, at_us, written: None, violation: None });
-        let result = act(&process.sim_host);
-        let Loan { replica, ledger, subject, written, violation, .. } = locked(&state.loan).take()?;
-        process.replica.give_back(replica);
-        world.ledger = ledger;
-        world.record_verdict(host, violation.map_or(Ok(()), Err));
-        // These two tasks delete with plain writes.
-        let has_written = world.hosts[host].replica().is_some_and(|replica| replica.own_seq() > from);
-        world.probes.reached_if(Probe::CacheCopyDeleted, has_written && subject.as_deref() == Some("cache"));
-        world.probes.reached_if(Probe::TaskDeleted, has_written && subject.as_deref() == Some("retention"));
+        let (result, written) = self.world.lend_replica(host, subject, act)?;
         match written {
-            Some(documents) => self.after_writes(host, from, &documents),
+            Some(Written { from, documents }) => self.after_writes(host, from, &documents),
             None => self.receive_reports(host),
         }
         Some(result)

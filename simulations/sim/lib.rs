@@ -65,7 +65,7 @@
 //! | | |
 //! |---|---|
 //! | [`scenario`], [`fault`], `validation`, `names` | the scenario file, and its rules |
-//! | [`actor`], [`invariant`], [`expression`], `acting` | the user's own program, and what must hold for it |
+//! | [`actor`], [`invariant`], [`expression`], `acting` | the user's own program with its tasks, and what must hold for it |
 //! | `expectations` | the tables `[[expect]]` |
 //! | [`story`], `evidence`, `leases`, `plain` | the story of a failure |
 //! | `plan` | the choices that a seed makes |
@@ -177,6 +177,8 @@ mod shrink;
 mod simulation;
 mod stops;
 pub mod story;
+#[cfg(test)]
+mod task_actor_tests;
 mod task_workers;
 mod tasks;
 pub mod trace;

@@ -20,7 +20,7 @@ const CUT: &str = "fault = [{ at = '900ms', kind = 'isolate', node = 'node-1', h
 const WRITER: &str =
     "[[actor]]\nname = 'a'\nfrom = '500ms'\nuntil = '2s'\ndocument = 'jobs/{node}'\nput = \"{'n': turn}\"\n";
 
-fn parse(text: &str) -> Scenario {
+pub(super) fn parse(text: &str) -> Scenario {
     Scenario::parse_simulated(text).unwrap_or_else(|error| panic!("{error}"))
 }
 
@@ -34,7 +34,7 @@ fn story(tables: &str) -> Story {
 }
 
 #[track_caller]
-fn assert_passes(outcome: &RunOutcome) {
+pub(super) fn assert_passes(outcome: &RunOutcome) {
     assert_eq!(outcome.story.as_ref().map(Story::to_string), None, "seed {}", outcome.seed);
 }
 
@@ -259,6 +259,9 @@ fn the_manual_lists_all_fields_of_a_scenario() {
         "[actor.lock]",
         "[actor.reserve]",
         "[[actor.also]]",
+        "[actor.claim]",
+        "[[actor.create]]",
+        "[actor.fail]",
         "[[invariant]]",
     ];
     let fields = tables.iter().flat_map(|table| {

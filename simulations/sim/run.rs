@@ -186,6 +186,7 @@ impl Simulation {
         self.check_members();
         nat::check_voters(self);
         self.check_attempts();
+        self.settle_tasks_of_actors();
         self.check_views();
         self.check_sessions();
         self.check_shares();

@@ -23,9 +23,9 @@ use super::world::{Next, World};
 /// The time from an answer to the next request, in µs.
 const NEXT_US: u64 = 1_000;
 /// The pause after all of a worker's nodes have refused, in µs.
-const RETRY_US: u64 = 200_000;
+pub(super) const RETRY_US: u64 = 200_000;
 /// A worker gives up its task after this many refusals in a row.
-const REFUSALS_MAX: usize = 40;
+pub(super) const REFUSALS_MAX: usize = 40;
 
 /// The host of a worker, and its number there.
 pub(super) type WorkerId = (usize, usize);
@@ -419,12 +419,15 @@ fn undo_next_claim(world: &mut World, node: usize, answer: &Answer) {
 }
 
 fn answer_of(error: TaskError) -> Answer {
+    if is_temporary(&error) { Answer::Unavailable } else { Answer::Refused }
+}
+
+/// True if another node may serve the request, or the same one later.
+pub(super) fn is_temporary(error: &TaskError) -> bool {
     match error {
-        TaskError::Decide(DecideError::NotHolder { .. }) | TaskError::Lock(LockError::NotHolder { .. }) => {
-            Answer::Refused
-        }
-        TaskError::Decide(_) | TaskError::Lock(_) | TaskError::Write(_) => Answer::Unavailable,
-        TaskError::NotFound(_) | TaskError::Contended(_) => Answer::Unavailable,
-        _ => Answer::Refused,
+        TaskError::Decide(DecideError::NotHolder { .. }) | TaskError::Lock(LockError::NotHolder { .. }) => false,
+        TaskError::Decide(_) | TaskError::Lock(_) | TaskError::Write(_) => true,
+        TaskError::NotFound(_) | TaskError::Contended(_) => true,
+        _ => false,
     }
 }

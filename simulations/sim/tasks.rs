@@ -1,7 +1,7 @@
 //! Clients that create, change, cancel and retry tasks, and that send [workers](super::task_workers) to them. They use
 //! the same workflows as a real node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::paxos::DocumentRegister;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::{
-    COLLECTION, QUEUE_DEFAULT, Task, TaskSpec, TaskState, Tasks as Workflows, fields_of, offline,
+    COLLECTION, QUEUE_DEFAULT, Task, TaskError, TaskSpec, TaskState, Tasks as Workflows, fields_of, is_task, offline,
 };
 use serde_json::json;
 
@@ -32,7 +32,7 @@ use super::world::World;
 const TASKS_PER_CLIENT: usize = 4;
 /// After the faults are healed, all tasks must end within this time. The limit allows for leases of up to 1.5 s, for
 /// backoffs, and for requests to the voters.
-const END_US: u64 = 60_000_000;
+pub(super) const END_US: u64 = 60_000_000;
 /// The numbers of the workers that end the last tasks begin here.
 const FIRST_LAST_WORKER: usize = 1_000_000;
 /// The start of the subject of a workflow that retries a task.
@@ -43,6 +43,8 @@ pub struct Tasks {
     rng: Rng,
     /// The tasks, by their numbers.
     made: Vec<(TaskSpec, Uses)>,
+    /// What the user's actors have done with each task, by the name of its document.
+    of_actors: BTreeMap<String, Uses>,
     pub(super) workers: Workers,
     pub(super) queues: Queues,
     pub(super) fitting: Fitting,
@@ -61,6 +63,7 @@ impl Tasks {
         Self {
             rng: Rng::of(seed, "tasks"),
             made: Vec::new(),
+            of_actors: BTreeMap::new(),
             workers: Workers::new(seed),
             queues: Queues::new(seed),
             fitting: Fitting::new(seed),
@@ -157,9 +160,11 @@ impl Tasks {
     pub fn decided(&mut self, world: &World, name: &str, guard: &DocumentRegister) -> Verdict {
         let Workers { attempts, resources, .. } = &mut self.workers;
         attempts.on_decided(&decided_task(&guard.fields), world.now_us);
-        let mut of_actor = Uses::default();
         let number = name.strip_prefix("tasks/t").and_then(|number| number.parse::<usize>().ok());
-        let uses = number.and_then(|number| self.made.get_mut(number)).map_or(&mut of_actor, |(_, uses)| uses);
+        let uses = match number.and_then(|number| self.made.get_mut(number)) {
+            Some((_, uses)) => uses,
+            None => self.of_actors.entry(name.to_owned()).or_default(),
+        };
         let reports = attempts.runs.iter().filter(|run| run.report.is_some() && name.ends_with(&run.task.id));
         uses.reported.extend(reports.filter_map(|run| run.task.attempt_id.clone()));
         tasks::check(name, &world.decided, uses)?;
@@ -167,9 +172,32 @@ impl Tasks {
     }
 
     pub(super) fn on_changed(&mut self, world: &World, host: usize, names: &[Arc<str>]) {
-        for id in names.iter().filter_map(|name| name.strip_prefix("tasks/")).filter(|_| !self.made.is_empty()) {
-            self.workers.attempts.on_changed(world, host, id);
+        for id in names.iter().filter_map(|name| name.strip_prefix("tasks/")) {
+            if self.made.is_empty() {
+                // The spec does not tell, because the setting of the queue can also make a task an offline task.
+                let is_offline = task_with_id(world, host, id).is_some_and(|task| task.offline);
+                self.of_actors.entry(format!("{COLLECTION}/{id}")).or_default().is_offline |= is_offline;
+            } else {
+                self.workers.attempts.on_changed(world, host, id);
+            }
         }
+    }
+
+    /// Call this before the node reports the new document, which is how a reused id differs from a new one.
+    pub(super) fn on_creation_by_actor(&mut self, name: &str) {
+        if let Some(uses) = self.of_actors.get_mut(name) {
+            uses.reuses += 1;
+        }
+    }
+
+    /// `task` is the task as its claim showed it.
+    pub(super) fn on_report_of_actor(&mut self, task: &Task) {
+        let uses = self.of_actors.entry(format!("{COLLECTION}/{}", task.id)).or_default();
+        uses.reported.extend(task.attempt_id.clone());
+    }
+
+    pub(super) fn ids_of_actors(&self) -> Vec<String> {
+        self.of_actors.keys().filter_map(|name| name.strip_prefix("tasks/")).map(str::to_owned).collect()
     }
 
     pub(super) fn on_timer(&mut self, world: &mut World, worker: WorkerId, turn: u64) {
@@ -253,14 +281,20 @@ fn is_gate_open(world: &World, host: usize) -> bool {
 }
 
 fn create(world: &mut World, home: usize, task: usize, spec: TaskSpec) {
-    world.begin_flow(home, None, move |host| async move {
-        let tasks = Workflows::on(host.clone());
-        if let (Ok(fields), Ok(address)) = (tasks.new_fields(&id(task), &spec).await, Address::parse(&name(task)))
-            && tasks.get(&id(task)).is_err()
-        {
-            _ = host.write(&[(address, Write::Put(fields))]);
-        }
-    });
+    world.begin_flow(home, None, move |host| async move { _ = create_if_absent(&host, &id(task), &spec).await });
+}
+
+/// Creates a task as a real node does for its client, but does not wait for the disk.
+pub(super) async fn create_if_absent(host: &SimHost, id: &str, spec: &TaskSpec) -> Result<(), TaskError> {
+    if !is_task(id) {
+        return Err(TaskError::NotATask(id.to_owned()));
+    }
+    let tasks = Workflows::on(host.clone());
+    let fields = tasks.new_fields(id, spec).await?;
+    if tasks.get(id).is_ok() {
+        return Err(TaskError::Exists(id.to_owned()));
+    }
+    Ok(host.write(&[(Address::new(COLLECTION, id)?, Write::Put(fields))])?)
 }
 
 fn can_be_retried(task: &Task) -> bool {
@@ -293,19 +327,25 @@ impl Simulation {
         let Some(home) = self.driver.world.home_with_quorum().filter(|_| made > 0) else { return };
         let deadline_us = self.driver.world.now_us + END_US;
         self.pursue(deadline_us, 300_000, |driver| driver.programs.tasks.workers.are_idle(), |_| ());
-        let (_, verdict) = self.until_passed(END_US, 300_000, |driver| {
+        let verdict = self.await_settlement(&Vec::from_iter((0..made).map(id)), END_US);
+        let Driver { world, programs, .. } = &mut self.driver;
+        let verdict = verdict.and_then(|()| programs.tasks.workers.attempts.check_runs(world, home));
+        world.record_verdict(home, verdict);
+    }
+
+    /// Runs until all nodes show these tasks alike, with no attempt open and no resources taken.
+    pub(super) fn await_settlement(&mut self, ids: &[String], within_us: u64) -> Verdict {
+        let (_, verdict) = self.until_passed(within_us, 300_000, |driver| {
             let shown = |host: &SimHost| {
                 let tasks = Workflows::on(host.clone());
-                Vec::from_iter((0..made).filter_map(|task| tasks.get(&id(task)).ok()))
+                Vec::from_iter(ids.iter().filter_map(|id| tasks.get(id).ok()))
             };
             let hosts = driver.world.stayers();
             let all = Vec::from_iter(hosts.iter().filter_map(|host| driver.lend(*host, None, shown)));
             let is_free = |host: &usize| driver.lend(*host, None, check_nothing_taken).unwrap_or(Ok(()));
-            (home, attempts::check_settled(&all).and_then(|()| hosts.iter().try_for_each(is_free)))
+            (0, attempts::check_settled(&all).and_then(|()| hosts.iter().try_for_each(is_free)))
         });
-        let Driver { world, programs, .. } = &mut self.driver;
-        let verdict = verdict.and_then(|()| programs.tasks.workers.attempts.check_runs(world, home));
-        world.record_verdict(home, verdict);
+        verdict
     }
 
     /// Lets one host finish all open tasks after the faults are healed. This check finds tasks that are lost or stuck.

@@ -15,14 +15,16 @@ use folkmoot_core::engine::Limits;
 use folkmoot_core::engine::paxos::decision::check_lock;
 use folkmoot_core::engine::paxos::lock::{LEASE_MS_MAX, LEASE_MS_MIN};
 use folkmoot_fleet::capacity::check_amounts;
+use folkmoot_fleet::tasks;
+use folkmoot_fleet::workers::COLLECTION as WORKERS;
 
-use super::actor::{Actor, Target, VARIABLES};
+use super::actor::{Actor, Claim, TASK, Target, VARIABLES};
 use super::expression::Expression;
 use super::fault::{Fault, check_node};
 use super::invariant::Invariant;
 use super::plan::{LIMITS, set_limit};
 use super::scenario::{After, Expect, Expectation, Scenario, parse_seeds};
-use super::workload::Durability;
+use super::workload::{Durability, Kind};
 
 /// The shortest lease in a contest. A shorter lease could expire just because the machine is busy.
 const CONTEST_LEASE_MIN: Millis = Millis(1_000);
@@ -286,14 +288,22 @@ impl Scenario {
             check_lock(&lock.name).map_err(|error| at("lock", error))?;
             require((LEASE_MS_MIN..=LEASE_MS_MAX).contains(&lock.lease.0), "lock", "a lease is from 100ms to 24h")?;
         }
+        actor.claim.iter().try_for_each(|claim| check_claim(actor, claim))?;
+        if actor.uses_tasks() {
+            let key = if actor.claim.is_some() { "claim" } else { "create" };
+            self.check_workload_has_no_tasks().map_err(|cause| at(key, cause))?;
+        }
         if actor.is_closure() { Ok(()) } else { self.check_script(actor, collections) }
     }
 
     fn check_script(&self, actor: &Actor, collections: &BTreeSet<String>) -> Checked {
-        let own = [&VARIABLES[..], &["doc", "id"]].concat();
+        let is_worker = actor.claim.is_some();
+        let of_turn = Vec::from_iter(VARIABLES.into_iter().chain(is_worker.then_some(TASK)));
+        let own = [&of_turn[..], &["doc", "id"]].concat();
         let check = |key: &str, expression: &Expression, known: &[&str]| {
             expression.check(known, collections).map_err(|cause| at(key, cause))?;
-            require(actor.lock.is_some() || !expression.uses("token"), key, "`token` needs a `lock`")
+            let has_token = actor.lock.is_some() || is_worker;
+            require(has_token || !expression.uses("token"), key, "`token` needs a `lock` or a `claim`")
         };
         let check_target = |target: &Target, in_name: &[&str]| {
             let cause = "an actor needs a `document` that begins with its collection, such as \"jobs/{node}-{turn}\"";
@@ -307,9 +317,22 @@ impl Scenario {
             let cause = "an actor needs either `put`, or `delete`, or some of `patch`, `incr`, `add`, `remove`";
             require(ways == 1, "", cause)
         };
-        check_target(&actor.targets()[0], &VARIABLES)?;
+        // An actor needs no document if it only works with tasks.
+        let first = actor.targets().remove(0);
+        let has_steps = actor.expressions().iter().any(|(key, _)| *key != "if") || !actor.also.is_empty();
+        let has_document = first != Target::default() || has_steps || !actor.uses_tasks();
+        if has_document {
+            check_target(&first, &of_turn)?;
+        }
+        let known: &[&str] = if has_document { &own } else { &of_turn };
         each("also", actor.also.iter().enumerate(), |_, target| check_target(target, &own))?;
-        actor.expressions().into_iter().try_for_each(|(key, expression)| check(key, expression, &own))?;
+        actor.expressions().into_iter().try_for_each(|(key, expression)| check(key, expression, known))?;
+        for (key, expression) in actor.task_expressions() {
+            // A worker also reports if its condition is false, and then has no document.
+            check(key, expression, if key == "create" { known } else { &of_turn[..] })?;
+        }
+        require(actor.complete.is_none() || is_worker, "complete", "`complete` needs a `claim`")?;
+        require(actor.fail.is_none() || is_worker, "fail", "`fail` needs a `claim`")?;
         require(actor.otherwise.is_none() || actor.lock.is_some(), "otherwise", "`otherwise` needs a `lock`")?;
         let workers = [("reserve", actor.reserve.as_ref().map(|it| &it.worker)), ("release", actor.release.as_ref())];
         for (key, worker) in workers.into_iter().filter_map(|(key, worker)| Some((key, worker?))) {
@@ -327,6 +350,15 @@ impl Scenario {
         self.capacity.contains_key(worker).then_some(()).ok_or_else(cause)
     }
 
+    /// The built-in workers would take the actors' tasks, and the oracles would miss the tasks that actors take.
+    pub(super) fn check_workload_has_no_tasks(&self) -> Result<(), String> {
+        let kinds = [Kind::Task, Kind::Queue, Kind::Reuse, Kind::Fit];
+        match kinds.into_iter().find(|kind| self.workload.mix.contains_key(kind)) {
+            Some(kind) => Err(format!("actors cannot share tasks with the workload: remove `{kind}` from its `mix`")),
+            None => Ok(()),
+        }
+    }
+
     fn check_invariant(&self, index: usize, invariant: &Invariant, collections: &BTreeSet<String>) -> Checked {
         let Invariant { name, each, check, .. } = invariant;
         let is_new = !name.is_empty() && self.invariants[..index].iter().all(|other| other.name != *name);
@@ -341,6 +373,16 @@ impl Scenario {
         }
         require(collections.iter().any(|name| invariant.reads(name)), "check", "this invariant reads no collection")
     }
+}
+
+fn check_claim(actor: &Actor, claim: &Claim) -> Checked {
+    require(actor.lock.is_none(), "claim", "an actor can have a `lock` or a `claim`, but not both")?;
+    tasks::check_queue(&claim.queue).map_err(|error| at("claim.queue", error))?;
+    require((LEASE_MS_MIN..=LEASE_MS_MAX).contains(&claim.lease.0), "claim.lease", "a lease is from 100ms to 24h")?;
+    require(claim.work.0 <= LEASE_MS_MAX, "claim.work", "`work` can be at most 24h")?;
+    let worker = actor.worker_name(0);
+    tasks::check_worker(&worker).map_err(|error| at("name", error))?;
+    Address::new(WORKERS, &worker).map(drop).map_err(|error| at("name", error))
 }
 
 pub(super) fn check_nodes(named: &[usize], nodes: usize, path: &str) -> Checked {
