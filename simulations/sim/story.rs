@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use folkmoot_core::conflict::difference::text_excerpt;
 use serde::Serialize;
 
 use super::fault::{Fault, FaultKind};
@@ -18,7 +19,7 @@ const SHOWN_MAX: usize = 12;
 const WRITES_OF_NODE_MAX: usize = 4;
 /// Only the latest writes are compared with each other.
 const COMPARED_MAX: usize = 2_000;
-/// The terminal shows this many characters of a value.
+/// The terminal shows about this many characters of a value, around its differences from the other writes.
 const VALUE_CHARS_MAX: usize = 160;
 
 /// A write of a client to one document.
@@ -221,8 +222,13 @@ impl fmt::Display for Story {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let place = self.node.map(|node| format!(" on {}", node_name(node))).unwrap_or_default();
         write!(f, "{}\n  Found at {}{place}.", self.text, seconds(self.at_us))?;
-        let document =
-            |(name, fields)| format!("{name}  {}", short(&serde_json::to_string(fields).unwrap_or_default()));
+        let short = |document: &str, text: &str| {
+            let rivals = self.writes.iter().filter(|write| write.document == document);
+            text_excerpt(text, &Vec::from_iter(rivals.map(|write| write.change.as_str())), VALUE_CHARS_MAX)
+        };
+        let document = |(name, fields): (&String, _)| {
+            format!("{name}  {}", short(name, &serde_json::to_string(fields).unwrap_or_default()))
+        };
         section(f, "The documents", self.documents.iter().map(document), self.more_documents)?;
         let title = match self.collided {
             _ if self.late => "These writes had not reached all nodes",
@@ -233,7 +239,7 @@ impl fmt::Display for Story {
         };
         let line = |write: &Written| {
             let Written { at_us, node, document, change, .. } = write;
-            format!("{:>9}  {}  {document}  {}", seconds(*at_us), node_name(*node), short(change))
+            format!("{:>9}  {}  {document}  {}", seconds(*at_us), node_name(*node), short(document, change))
         };
         section(f, title, self.writes.iter().map(line), self.more_writes)?;
         if self.collided && !self.separated {
@@ -258,10 +264,6 @@ fn section(f: &mut fmt::Formatter<'_>, title: &str, lines: impl Iterator<Item = 
 /// A time of a run, such as `1.250 s`.
 pub fn seconds(us: u64) -> String {
     format!("{}.{:03} s", us / 1_000_000, us / 1_000 % 1_000)
-}
-
-fn short(text: &str) -> String {
-    text.char_indices().nth(VALUE_CHARS_MAX).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
 }
 
 #[cfg(test)]

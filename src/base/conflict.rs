@@ -13,8 +13,11 @@ pub const NEW_HISTORY: &str = "new_history";
 /// A value of a conflict: it was written concurrently with other values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Sibling {
-    /// What was written.
+    /// The value that the field gets if this sibling is chosen.
     pub value: Json,
+    /// If `value` is an object that also has leaves of other writers, only the leaves that this replica wrote.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written: Option<Json>,
     /// `<replica>:<seq>`.
     pub dot: String,
     /// The replica that wrote it.
@@ -34,10 +37,27 @@ pub struct Sibling {
 }
 
 impl Sibling {
+    /// What its replica wrote: the whole value, or some leaves of it.
+    pub fn own_value(&self) -> &Json {
+        self.written.as_ref().unwrap_or(&self.value)
+    }
+
     /// The base of this value and its siblings.
     pub fn base(&self) -> Result<&Json, NoBase> {
         self.base.as_ref().ok_or(self.no_base.unwrap_or(NoBase::NotRecorded))
     }
+}
+
+/// A deletion of a document that has won over a concurrent edit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct ConcurrentDeletion {
+    /// The id of the node that deleted the document.
+    pub node: String,
+    /// Milliseconds since the Unix epoch, by the clock of that node.
+    pub at_ms: u64,
+    /// The access token or the local user that asked the node to delete it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub author: Option<String>,
 }
 
 /// Reads `null` as `Some(Json::Null)`. Only a missing member is `None`.

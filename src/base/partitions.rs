@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use crate::attempts::Attempt;
+use crate::conflict::ConcurrentDeletion;
 
 /// The report of one partition.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -240,6 +241,12 @@ pub struct PartitionConflict {
     /// The value that was chosen, if it is short.
     #[serde(default, deserialize_with = "crate::conflict::present", skip_serializing_if = "Option::is_none")]
     pub value: Option<Json>,
+    /// In place of a long value, a text that shows where it differs from the writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub excerpt: Option<String>,
+    /// Who deleted the document concurrently with the writes, as far as the history of this node knows.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deleted_by: Vec<ConcurrentDeletion>,
     /// Who wrote what, the newest write first. Empty for a broken rule, and after an ordinary write has ended the
     /// conflict.
     pub writes: Vec<ConflictWrite>,
@@ -257,6 +264,9 @@ pub struct ConflictWrite {
     /// What was written, if it is short.
     #[serde(default, deserialize_with = "crate::conflict::present", skip_serializing_if = "Option::is_none")]
     pub value: Option<Json>,
+    /// In place of a long value, a text that shows where it differs from the other writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub excerpt: Option<String>,
 }
 
 /// A member that could not be reached.

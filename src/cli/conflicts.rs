@@ -7,17 +7,18 @@ use folkmoot_client::{Client, Document, Pages};
 use folkmoot_contract::base::shell;
 use folkmoot_contract::{By, Conflict, ConflictFilter, Criterion, Page, Resolution, Resolved, Undo};
 use folkmoot_core::clock::{Millis, ReplicaId};
+use folkmoot_core::conflict::difference::{SHORT_CHARS_MAX, excerpt};
 use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::conflict::{Class, Status};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::rule::Severity;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Block, Output, Table, brief, each, word, word_of};
+use folkmoot_terminal::output::{Block, Output, Table, each, word, word_of};
 use serde_json::Value;
 
 use self::values::Hosts;
-pub(super) use self::values::written;
+pub(super) use self::values::{deleted, written};
 use crate::input;
 use crate::selection::{self, Documents};
 use crate::shared_args::RemoteArgs;
@@ -173,11 +174,13 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
             if ledger.behind {
                 output.say("the node is still checking for conflicts, so values may be missing: ask again later");
             }
-            for item in ledger.items {
-                let value = brief(&item.value);
-                let now = brief(&item.now);
+            for item in &ledger.items {
+                let of_field = ledger.items.iter().filter(|it| it.document == item.document && it.field == item.field);
+                let rivals = of_field.filter(|it| it.seen_ms == item.seen_ms).map(|it| &it.value);
+                let rivals = Vec::from_iter(rivals.chain([&item.now]));
+                let [value, now] = [&item.value, &item.now].map(|value| excerpt(value, &rivals, SHORT_CHARS_MAX));
                 let cells = [&item.document, &item.field, &value, &item.rule, &item.outcome, &now, &item.dot];
-                output.row(&mut table, &item, cells)?;
+                output.row(&mut table, item, cells)?;
             }
             output.table(table)
         }

@@ -5,13 +5,13 @@ use folkmoot_contract::{
     Coverage, DiffKind, DocumentDiff, DocumentVersion, FieldDiff, LeftAlone, NOW, OverruledValue, RestoreReport,
     RestoreRequest, Time,
 };
+use folkmoot_core::conflict::difference::change_lines;
 use folkmoot_core::document::Address;
 use folkmoot_fleet::cache;
 use folkmoot_node::runtime::names::is_internal;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, many, word};
-use serde_json::Value;
 
 use crate::restore_plan::{self, RestorePlan};
 use crate::selection::{self, Documents, quoted};
@@ -24,7 +24,8 @@ const PAGE: u64 = 100;
 ///
 /// Prints the newest version first: its time, its short name, the node that wrote it, and the values that it replaced.
 /// Concurrent writes of a field are marked, and a value that lost against one is listed as overruled. Pass a version's
-/// name or time to `get --at` or `restore --at`. The document may be deleted.
+/// name or time to `get --at` or `restore --at`. The document may be deleted. Of a long value, only the parts that
+/// changed are printed, and --json has the whole value.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -170,9 +171,10 @@ fn verb(change: DiffKind) -> &'static str {
 }
 
 fn with_fields(mut text: String, fields: &[FieldDiff]) -> Block {
-    let value = |value: &Option<Value>| value.as_ref().map_or_else(|| "(none)".to_owned(), Value::to_string);
     for FieldDiff { field, before, after } in fields {
-        text += &format!("\n  {}: {} -> {}", word(field), value(before), value(after));
+        for line in change_lines(&word(field), before.as_ref(), after.as_ref()) {
+            text += &format!("\n  {line}");
+        }
     }
     Block(text)
 }

@@ -7,17 +7,18 @@ use folkmoot_contract::base::attempts::Attempt;
 use folkmoot_contract::base::partitions::{ConflictWrite, Finding, FindingKind, RerunCause};
 use folkmoot_contract::base::shell;
 use folkmoot_contract::{ClashOutcome, PartitionResolution, PartitionSummary, ResolvedClash};
+use folkmoot_core::conflict::difference::{SHORT_CHARS_MAX, change_lines, excerpt};
 use folkmoot_fleet::partitions::{Partition, PartitionConflict};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, each, many, word};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::conflicts::{actor_name, written};
+use crate::conflicts::{actor_name, deleted, written};
 use crate::shared_args::RemoteArgs;
 
-const NO_REPORT: &str =
-    "there is no report of a finished partition: reports appear a few seconds after the end of a partition";
+const NO_REPORT: &str = "there is no report of a finished partition: reports appear a few seconds after the end of a \
+     partition, unless all its nodes have restarted meanwhile";
 /// The report names this many of the documents that need no check.
 const EXAMPLES_MAX: usize = 10;
 const FINDINGS_PER_PAGE: usize = 1_000;
@@ -120,19 +121,30 @@ async fn resolve(client: &Client, id: &str, request: &PartitionResolution, outpu
     Ok(())
 }
 
-fn resolved_line(conflict: &ResolvedClash) -> String {
-    let text = |value: &Option<Value>| value.as_ref().map_or_else(|| "(deleted)".to_owned(), Value::to_string);
+fn resolved_line(conflict: &ResolvedClash) -> Block {
+    let rivals = Vec::from_iter(conflict.before.iter().chain(&conflict.after));
+    let text = |value: &Option<Value>| {
+        value.as_ref().map_or_else(|| "(deleted)".to_owned(), |value| excerpt(value, &rivals, SHORT_CHARS_MAX))
+    };
     let before = text(&conflict.before);
     let after = text(&conflict.after);
     let side = conflict.side.unwrap_or_default();
     let result = match conflict.outcome {
-        ClashOutcome::Resolved if before == after => format!("keeps {after} (side {side})"),
+        ClashOutcome::Resolved if conflict.before == conflict.after => format!("keeps {after} (side {side})"),
         ClashOutcome::Resolved => format!("{before} -> {after} (side {side})"),
         ClashOutcome::Unchanged => format!("is already {before}"),
         ClashOutcome::WrittenSince => format!("stays {before}: written again after the partition, or already resolved"),
         ClashOutcome::Refused => format!("refused: {}", conflict.cause.as_deref().unwrap_or_default()),
     };
-    [&conflict.document, conflict.field.as_deref().unwrap_or("(document)"), &result].map(word).join("\t")
+    let field = conflict.field.as_deref().unwrap_or("(document)");
+    let mut lines = vec![[&conflict.document, field, &result].map(word).join("\t")];
+    // An excerpt can lack differences, and this is the last chance to see them.
+    let is_long = rivals.iter().any(|value| value.to_string().chars().count() > SHORT_CHARS_MAX);
+    if is_long && matches!(conflict.outcome, ClashOutcome::Resolved) {
+        let changes = change_lines(field, conflict.before.as_ref(), conflict.after.as_ref());
+        lines.extend(changes.iter().map(|line| format!("  {}", word(line))));
+    }
+    Block(lines.join("\n"))
 }
 
 fn cells(partition: &PartitionSummary) -> [String; 7] {
@@ -284,15 +296,23 @@ fn other_changes(partition: &Partition) -> Vec<String> {
 }
 
 fn write_text(write: &ConflictWrite, partition: &Partition) -> String {
-    written(partition.names.get(&write.node).unwrap_or(&write.node), write.value.as_ref())
+    let value = value_text(write.value.as_ref(), write.excerpt.as_ref());
+    written(partition.names.get(&write.node).unwrap_or(&write.node), &value.unwrap_or_else(|| "a value".to_owned()))
+}
+
+/// A report has either a short value, or an excerpt of a long one.
+fn value_text(value: Option<&Value>, excerpt: Option<&String>) -> Option<String> {
+    value.map(Value::to_string).or_else(|| excerpt.cloned())
 }
 
 fn conflict_lines(conflict: &PartitionConflict, partition: &Partition) -> String {
-    let PartitionConflict { id, document, field, status, value, writes, why, .. } = conflict;
+    let PartitionConflict { id, document, field, status, value, excerpt, deleted_by, writes, why, .. } = conflict;
     let field = field.as_ref().map(|field| format!(" {field}")).unwrap_or_default();
     let mut lines = vec![format!("{document}{field}: {}  [{id}]", status.replace('_', " "))];
+    let deleters = deleted_by.iter().map(|deletion| partition.names.get(&deletion.node).unwrap_or(&deletion.node));
+    lines.extend(deleters.map(|host| format!("  {}", deleted(host))));
     lines.extend(writes.iter().map(|write| format!("  {}", write_text(write, partition))));
-    lines.extend(value.iter().map(|value| format!("  result: {value}")));
+    lines.extend(value_text(value.as_ref(), excerpt.as_ref()).map(|value| format!("  result: {value}")));
     lines.push(format!("  {why}"));
     Vec::from_iter(lines.iter().map(|line| format!("  {}", word(line)))).join("\n")
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use folkmoot_client::{Client, WriteOptions};
 use folkmoot_contract::{Conflict, Page, PolicyChange};
+use folkmoot_core::conflict::difference::{SHORT_CHARS_MAX, excerpt};
 use folkmoot_core::conflict::sample::{FailedExpectation, SampleConflict, try_policy};
 use folkmoot_core::conflict::{Policy, parse_policy};
 use folkmoot_core::document::Address;
@@ -117,10 +118,11 @@ pub async fn policy(RemoteArgs { api, command }: RemoteArgs<PolicyCommand>, outp
 }
 
 async fn preview(client: &Client, policy: &Policy, output: Output) -> Result<(), Error> {
-    let stands = |conflict: &Conflict| {
+    let stands = |conflict: &Conflict, other: &Conflict| {
         let rule = conflict.policy.as_deref().and_then(|name| name.split_once('/')).map(|(_, rule)| rule);
         let rule = rule.map_or_else(String::new, |rule| format!(", rule {rule}"));
         let value = conflict.value.as_ref().unwrap_or(&Value::Null);
+        let value = excerpt(value, &Vec::from_iter(&other.value), SHORT_CHARS_MAX);
         format!("{value} by {} ({}{rule})", conflict.resolver.as_deref().unwrap_or_default(), conflict.status)
     };
     let mut count = 0;
@@ -135,7 +137,7 @@ async fn preview(client: &Client, policy: &Policy, output: Output) -> Result<(),
         let PolicyChange { now, then } = &change;
         let field = now.field.as_deref().unwrap_or_default();
         output.either(&change, || {
-            format!("{} {field}: now {}; with this policy {}", now.document, stands(now), stands(then))
+            format!("{} {field}: now {}; with this policy {}", now.document, stands(now, then), stands(then, now))
         })
     };
     each(page, show).await?;

@@ -6,6 +6,7 @@ use clap::Args;
 use folkmoot_client::{Client, RequestOptions};
 use folkmoot_contract::Consistency;
 use folkmoot_contract::{Document, ProblemKind, Sibling};
+use folkmoot_core::conflict::difference::{SHORT_CHARS_MAX, excerpt};
 use folkmoot_core::document::Address;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
@@ -84,13 +85,13 @@ pub async fn get(args: GetArgs, output: Output) -> Result<(), Error> {
 
 /// Returns the distinct values of the siblings, or `None` if all values are equal.
 fn disagreeing(siblings: &[Sibling]) -> Option<Vec<String>> {
-    let mut values: Vec<String> = Vec::new();
-    for value in siblings.iter().map(|sibling| sibling.value.to_string()) {
+    let mut values: Vec<&serde_json::Value> = Vec::new();
+    for value in siblings.iter().map(|sibling| &sibling.value) {
         if !values.contains(&value) {
             values.push(value);
         }
     }
-    (values.len() > 1).then_some(values)
+    (values.len() > 1).then(|| values.iter().map(|value| excerpt(value, &values, SHORT_CHARS_MAX)).collect())
 }
 
 /// The names of all collections, with their numbers of documents.
@@ -133,6 +134,7 @@ mod tests {
             at: 0,
             base: None,
             no_base: None,
+            written: None,
             author: None,
         };
         let text_of = |values: &[Value]| disagreeing(&values.iter().map(sibling).collect::<Vec<_>>());

@@ -1,7 +1,7 @@
 //! `/v1/conflicts` and `/v1/ledger`: conflicts, decisions on them, and values that were overruled.
 
 pub use folkmoot_base::conflict::Overruled;
-use folkmoot_base::conflict::{Class, Severity, Status};
+use folkmoot_base::conflict::{Class, ConcurrentDeletion, Severity, Status};
 use folkmoot_base::policy::{Escalate, To};
 pub use folkmoot_base::resolver::Criterion;
 use folkmoot_base::{conflict, conflict_reason};
@@ -63,6 +63,9 @@ pub struct Conflict {
     /// one replica edited.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub siblings: Vec<Sibling>,
+    /// For the class `deletion`: who deleted the document. Empty while the history of this node lacks the writes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deleted_by: Vec<ConcurrentDeletion>,
     /// Changes that some siblings made, but that are missing from the merged value.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overruled: Vec<Overruled>,
@@ -234,6 +237,7 @@ impl From<conflict::Conflict> for Conflict {
             escalated,
             value,
             siblings,
+            deleted_by: Vec::new(),
             overruled,
             cause,
             why,

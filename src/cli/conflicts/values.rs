@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 
 use folkmoot_client::Client;
+use folkmoot_contract::base::conflict::ConcurrentDeletion;
 use folkmoot_contract::base::shell;
 use folkmoot_contract::{Conflict, Sibling, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::conflict::Class;
+use folkmoot_core::conflict::difference::{SHORT_CHARS_MAX, change_lines, excerpt};
 use folkmoot_core::conflict::knowledge::{is_knowledge_conflict, statements};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{brief, word};
+use folkmoot_terminal::output::word;
 use serde_json::Value;
 
 use super::LISTED_ID_LEN;
@@ -31,17 +33,23 @@ impl Hosts {
 
     /// The name of the host that wrote a value, or else the id of its node.
     fn writer<'a>(&'a self, sibling: &'a Sibling) -> &'a str {
-        let node = sibling.replica.split('/').next().unwrap_or_default();
+        self.name(sibling.replica.split('/').next().unwrap_or_default())
+    }
+
+    fn name<'a>(&'a self, node: &'a str) -> &'a str {
         self.0.get(node).map_or(node, String::as_str)
     }
 
     /// Who wrote what, on one line. A statement of knowledge has sources instead of a host.
     pub fn writes(&self, conflict: &Conflict) -> String {
         let writes = match statements(&conflict.siblings).filter(|_| is_knowledge_conflict(&conflict.document)) {
-            Some(pair) => pair.map(|it| written(&it.sources.join(" and "), Some(&it.sentence().into()))).to_vec(),
-            None => conflict.siblings.iter().map(|it| written(self.writer(it), Some(&it.value))).collect(),
+            Some(pair) => pair.map(|it| (it.sources.join(" and "), Value::from(it.sentence()))).to_vec(),
+            None => conflict.siblings.iter().map(|it| (self.writer(it).to_owned(), it.own_value().clone())).collect(),
         };
-        writes.join(", ")
+        let values = Vec::from_iter(writes.iter().map(|(_, value)| value));
+        let deletions = conflict.deleted_by.iter().map(|deletion| deleted(self.name(&deletion.node)));
+        let writes = writes.iter().map(|(writer, value)| written(writer, &excerpt(value, &values, SHORT_CHARS_MAX)));
+        Vec::from_iter(deletions.chain(writes)).join(", ")
     }
 
     /// Returns the dot of the value that has this dot, this number, or this host.
@@ -83,44 +91,82 @@ impl Hosts {
             ("advice", conflict.advice.as_ref().map(|it| format!("{} ({:.0} %)", it.strategy, it.confidence * 100.0))),
             ("base", conflict.siblings.first().and_then(|sibling| sibling.base.as_ref()).map(json)),
             ("readers see", conflict.value.as_ref().map(json)),
+            ("deleted by", Some(self.deleters(&conflict.deleted_by)).filter(|deleters| !deleters.is_empty())),
             ("why", Some(conflict.why.clone())),
         ];
         let facts = facts.into_iter().filter_map(|(name, text)| Some((name, text?)));
         let overruled = conflict.overruled.iter().map(|it| ("overruled", serde_json::json!(it).to_string()));
         let mut lines = Vec::from_iter(facts.chain(overruled).map(|(name, text)| format!("{name:<13}{}", word(&text))));
         if !conflict.siblings.is_empty() {
-            lines.extend([String::new(), self.values(&conflict.siblings), String::new(), next_step(conflict)]);
+            lines.extend([String::new(), self.values(&conflict.siblings)]);
+            lines.extend(differences(conflict));
+            lines.extend([String::new(), next_step(conflict)]);
         }
         lines.join("\n")
     }
 
-    /// A value is never shortened, because two values may differ only at their ends.
+    fn deleters(&self, deletions: &[ConcurrentDeletion]) -> String {
+        let deleter = |ConcurrentDeletion { node, at_ms, author }: &ConcurrentDeletion| {
+            format!("{} at {}", writers(self.name(node), author), Time(HybridTime::end_of_ms(*at_ms)))
+        };
+        Vec::from_iter(deletions.iter().map(deleter)).join(", ")
+    }
+
+    /// A value is never shortened here, because a person must be able to read what they choose.
     fn values(&self, siblings: &[Sibling]) -> String {
         let writer = |sibling: &Sibling| writers(&word(self.writer(sibling)), &sibling.author);
         let width = siblings.iter().map(|sibling| writer(sibling).chars().count()).max().unwrap_or(0);
         let line = |(n, sibling): (usize, &Sibling)| {
             let host = writer(sibling);
             let time = Time(HybridTime::end_of_ms(sibling.at));
-            format!("{n:>3}  {host:<width$}  {time}  {}", word(&sibling.value.to_string()))
+            let value = match &sibling.written {
+                Some(own) => format!("wrote {own}, which with the edits of others gives {}", sibling.value),
+                None => sibling.value.to_string(),
+            };
+            format!("{n:>3}  {host:<width$}  {time}  {}", word(&value))
         };
         Vec::from_iter((1..).zip(siblings).map(line)).join("\n")
     }
 }
 
-/// One write of a conflict. `value` is `None` if the node has left out a long value.
-pub(crate) fn written(writer: &str, value: Option<&Value>) -> String {
+/// How each value differs from the first, unless all are short enough to compare by eye.
+fn differences(conflict: &Conflict) -> Vec<String> {
+    let (Some(field), [first, others @ ..]) = (&conflict.field, &conflict.siblings[..]) else { return Vec::new() };
+    if conflict.siblings.iter().all(|sibling| sibling.value.to_string().chars().count() <= SHORT_CHARS_MAX) {
+        return Vec::new();
+    }
+    let mut lines = Vec::new();
+    for (n, other) in (2..).zip(others) {
+        lines.push(format!("\nFrom value 1 to value {n}:"));
+        let changes = change_lines(field, Some(&first.value), Some(&other.value));
+        lines.extend(changes.iter().map(|line| format!("  {}", word(line))));
+    }
+    lines
+}
+
+pub(crate) fn written(writer: &str, value: &str) -> String {
     let writer = if writer.is_empty() { "somebody" } else { writer };
-    format!("{writer} wrote {}", value.map_or_else(|| "a long value".to_owned(), brief))
+    format!("{writer} wrote {value}")
+}
+
+pub(crate) fn deleted(host: &str) -> String {
+    format!("{host} deleted the document")
 }
 
 /// What has won. While the conflict waits, this is what readers see until the decision.
 pub(super) fn result(conflict: &Conflict) -> String {
+    let values = conflict.siblings.iter().map(|sibling| &sibling.value);
     match &conflict.value {
         _ if conflict.class == Class::Deletion.name() && conflict.status != Conflict::RESOLVED => "deleted".to_owned(),
         None => String::new(),
-        Some(value) if !is_knowledge_conflict(&conflict.document) => brief(value),
+        Some(value) if !is_knowledge_conflict(&conflict.document) => {
+            excerpt(value, &Vec::from_iter(values), SHORT_CHARS_MAX)
+        }
         Some(Value::Array(_)) => "both statements".to_owned(),
-        Some(value) => brief(value.get("content").unwrap_or(value)),
+        Some(value) => {
+            let contents = Vec::from_iter(values.map(|statement| &statement["content"]));
+            excerpt(value.get("content").unwrap_or(value), &contents, SHORT_CHARS_MAX)
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Fits text into the columns of a terminal. `fit` and `wrap` escape their text, so it may come from anybody.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use folkmoot_terminal::output::word;
 use ratatui::text::Span;
@@ -18,6 +18,35 @@ pub fn fit(text: &str, width: usize) -> String {
     }
     let padding = " ".repeat(width.saturating_sub(width_of(&text)));
     text + &padding
+}
+
+/// Shortens each name to `width` characters. Hosts often differ only in a number, so this tries cuts at the end, in the
+/// middle and at both ends, and takes the first that tells the most names apart.
+pub fn short_names<'n>(names: &[&'n str], width: usize) -> BTreeMap<&'n str, String> {
+    let room = width.saturating_sub(1);
+    let longest = names.iter().map(|name| name.chars().count()).max().unwrap_or(0);
+    // A cut keeps `head` characters of the start, and a part that ends `skipped` characters before the end.
+    let cut = |name: &str, (head, skipped): (usize, usize)| {
+        let chars = Vec::from_iter(name.chars());
+        if chars.len() <= width {
+            return name.to_owned();
+        }
+        let end = chars.len().saturating_sub(skipped).max(room);
+        let part = &chars[end - (room - head).saturating_sub(usize::from(skipped > 0))..end];
+        String::from_iter(chars[..head].iter().chain(&['…']).chain(part).chain((skipped > 0).then_some(&'…')))
+    };
+    let heads = [room, room / 2].into_iter().chain(0..room).map(|head| (head, 0));
+    let mut best = (0, (room, 0));
+    for way in heads.chain((1..longest).map(|skipped| (0, skipped))) {
+        let distinct = BTreeSet::from_iter(names.iter().map(|name| cut(name, way))).len();
+        if distinct > best.0 {
+            best = (distinct, way);
+        }
+        if distinct == names.len() {
+            break;
+        }
+    }
+    names.iter().map(|&name| (name, cut(name, best.1))).collect()
 }
 
 /// Breaks the text between words. A word that is longer than a line is cut.
@@ -52,4 +81,17 @@ pub fn sparkline(samples: &VecDeque<u64>, width: usize) -> (String, u64) {
 
 fn width_of(text: &str) -> usize {
     Span::raw(text).width()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortened_names_stay_apart() {
+        let short = |names: &[&str]| Vec::from_iter(short_names(names, 9).into_values());
+        assert_eq!(short(&["ash.example.org", "oak"]), ["ash.exam…", "oak"]);
+        assert_eq!(short(&["gpu-host-eu-01", "gpu-host-eu-02"]), ["gpu-…u-01", "gpu-…u-02"]);
+        assert_eq!(short(&["gpu-host-1.example.org", "gpu-host-2.example.org"]), ["…1.examp…", "…2.examp…"]);
+    }
 }

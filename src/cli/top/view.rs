@@ -2,7 +2,7 @@
 //!
 //! Each colour also has a word or a sign beside it, so the screen works without colours.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::{HealthScore, Lag, MemberLag};
@@ -14,7 +14,7 @@ use ratatui::widgets::Paragraph;
 
 use super::findings::{FleetFinding, Tone, state_of, tone_of};
 use super::state::State;
-use super::text::{compact, fit, sparkline, wrap};
+use super::text::{compact, fit, short_names, sparkline, wrap};
 
 /// A smaller terminal shows neither advice nor charts.
 const ROOMY_HEIGHT: usize = 20;
@@ -142,7 +142,7 @@ impl View {
             self.span(number(count, width), if is_trouble { tone } else { Tone::Muted })
         };
         let mut spans = vec![
-            Span::raw(fit(&member.name, columns.name - 1) + " "),
+            Span::raw(fit(&columns.row_names[member.name.as_str()], columns.name - 1) + " "),
             self.span(fit(said, STATE_WIDTH), tone),
             lacking(member.missing, NUMBER_WIDTH),
         ];
@@ -208,6 +208,9 @@ impl View {
 /// The columns of the members that fit into the terminal.
 struct Columns<'l> {
     name: usize,
+    /// The shortened names of the members, for the rows and for the head of the matrix.
+    row_names: BTreeMap<&'l str, String>,
+    head_names: BTreeMap<&'l str, String>,
     has_rate: bool,
     /// For each column of the matrix: its index in `lacks`, its member, and its width.
     writers: Vec<(usize, &'l MemberLag, usize)>,
@@ -229,7 +232,9 @@ impl<'l> Columns<'l> {
         });
         let mut writers: Vec<_> = writers.collect();
         writers.sort_by_key(|&(_, member, _)| (member.name.len(), &member.name));
-        Self { name, has_rate, writers }
+        let names = Vec::from_iter(lag.members.iter().map(|member| member.name.as_str()));
+        let [row_names, head_names] = [name - 1, WRITER_WIDTH_MAX].map(|width| short_names(&names, width));
+        Self { name, row_names, head_names, has_rate, writers }
     }
 
     fn head(&self) -> Line<'static> {
@@ -238,7 +243,7 @@ impl<'l> Columns<'l> {
             text += &format!("{:>NUMBER_WIDTH$}", "WRITES/S");
         }
         for &(_, writer, width) in &self.writers {
-            text += &format!("  {}", fit_right(&writer.name, width - 2));
+            text += &format!("  {}", fit_right(&self.head_names[writer.name.as_str()], width - 2));
         }
         bold(text).into()
     }

@@ -208,6 +208,7 @@ mod tests {
             at: 9_000 - n as u64 * 1_000,
             base: None,
             no_base: None,
+            written: None,
             author: None,
         };
         values.iter().enumerate().map(sibling).collect()

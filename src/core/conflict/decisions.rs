@@ -148,6 +148,7 @@ fn siblings(json: &Json) -> Option<Vec<Sibling>> {
             at: json.get("at")?.as_u64()?,
             base,
             no_base: None,
+            written: None,
             author: None,
         })
     };

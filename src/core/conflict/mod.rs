@@ -7,7 +7,7 @@
 //! The schema or a [`policy`] sets the resolver of a register. A [`detector`] applies a schema to documents. [`detect`]
 //! derives the conflicts from the siblings and from the schema's rules. An [`advisor`] learns from people's decisions:
 //! [`decisions`] turns them into training data, and [`advice`] asks the advisor. [`knowledge`] shows two statements as
-//! siblings.
+//! siblings. [`difference`] shows people where long values differ.
 //!
 //! Everything here is a function of replicated state. No result depends on a clock, on reachable nodes or on the order
 //! of arrival. So nodes that have seen the same writes resolve conflicts in the same way.
@@ -21,6 +21,7 @@ mod cost;
 pub mod decisions;
 pub mod detect;
 pub mod detector;
+pub mod difference;
 pub(crate) mod expression;
 pub mod knowledge;
 pub mod merge;

@@ -236,6 +236,7 @@ mod tests {
                 at: 100_000 - n * 30_000,
                 base: None,
                 no_base: None,
+                written: None,
                 author: None,
             }
         };

@@ -91,6 +91,7 @@ pub(super) fn sample_siblings(values: &[Json], base: Option<&Json>) -> Vec<Sibli
         at: 1_000_000 - n as u64,
         base: base.cloned(),
         no_base: None,
+        written: None,
         author: None,
     };
     values.iter().enumerate().map(sibling).collect()

@@ -35,8 +35,8 @@ pub struct ChangedRange {
     pub new: Range<usize>,
 }
 
-/// The edits that turn `old` into `new`, in the order of their positions.
-pub fn diff_splices<'t>(old: &str, new: &'t str) -> Vec<TextSplice<'t>> {
+/// The ranges in which two texts differ, in the order of their positions.
+pub fn differing_ranges(old: &str, new: &str) -> Vec<ChangedRange> {
     let mut found = Vec::new();
     if let Some(middle) = middle(old, new) {
         let size = middle.old.len() + middle.new.len();
@@ -50,6 +50,11 @@ pub fn diff_splices<'t>(old: &str, new: &'t str) -> Vec<TextSplice<'t>> {
             }
         }
     }
+    found
+}
+
+/// The edits that turn `old` into `new`, in the order of their positions.
+pub fn diff_splices<'t>(old: &str, new: &'t str) -> Vec<TextSplice<'t>> {
     let mut counted = 0;
     let mut at = 0;
     let place = |stretch: ChangedRange| {
@@ -60,7 +65,7 @@ pub fn diff_splices<'t>(old: &str, new: &'t str) -> Vec<TextSplice<'t>> {
         at += delete;
         difference
     };
-    found.into_iter().map(place).collect()
+    differing_ranges(old, new).into_iter().map(place).collect()
 }
 
 /// The range between the common start and the common end of both texts.

@@ -180,6 +180,7 @@ impl LostEdits {
             at: newest.at.ms(),
             base: None,
             no_base: None,
+            written: None,
             author: None,
         });
     }

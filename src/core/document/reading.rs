@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 
 use super::packed::Document;
 use super::schema::Field;
-use crate::clock::ReplicaTable;
+use crate::clock::{ReplicaId, ReplicaTable};
 use crate::crdt::cell::{CellKey, CellRef};
 use crate::crdt::collaborative::{AutomergeCells, FieldVersion, generations};
 use crate::crdt::counter::{self, Counter};
@@ -242,6 +242,33 @@ pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(LiveEntry<'a>,
     let overruling = overruling_whole(seen);
     siblings.sort_by_key(|(entry, _)| std::cmp::Reverse((Some(*entry) == overruling, entry.rank())));
     siblings
+}
+
+/// The leaves of a sibling that its `writer` wrote, or `None` if it wrote all. A map or an edited object is put together
+/// from the entries of all writers, so it can have leaves that this writer never saw.
+pub(super) fn own_leaves(seen: &[TypedCell<'_>], writer: ReplicaId, sibling: &Json) -> Option<Json> {
+    let kinds = live_kinds(seen);
+    let is_assembled = kinds.contains(&FieldKind::Object) || kinds.contains(&FieldKind::Map);
+    if !is_assembled || !sibling.is_object() || kinds.iter().any(|kind| kind.is_collaborative()) {
+        return None;
+    }
+    let mut own = seen.to_vec();
+    for cell in &mut own {
+        cell.state.live.retain(|entry| entry.replica == writer);
+    }
+    own.retain(|cell| !cell.state.live.is_empty());
+    let written = read(&own, &effective_field(&own, None)?)?;
+    let leaves = common_leaves(&written, sibling).unwrap_or_else(|| Json::Object(serde_json::Map::new()));
+    (leaves != *sibling).then_some(leaves)
+}
+
+fn common_leaves(one: &Json, other: &Json) -> Option<Json> {
+    if one == other {
+        return Some(one.clone());
+    }
+    let common = |(key, value): (&String, &Json)| Some((key.clone(), common_leaves(value, other.get(key)?)?));
+    let members = serde_json::Map::from_iter(one.as_object()?.iter().filter_map(common));
+    (!members.is_empty()).then_some(Json::Object(members))
 }
 
 /// Like [`siblings`], for a field that has edits inside an object.

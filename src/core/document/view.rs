@@ -206,7 +206,8 @@ impl DocumentView {
         };
         let mut siblings = Vec::with_capacity(values.len());
         for (entry, value) in values {
-            siblings.push(Sibling { base: base.clone(), no_base, ..sibling(&entry, value, replica_table) });
+            let written = reading::own_leaves(seen, entry.replica, &value);
+            siblings.push(Sibling { base: base.clone(), no_base, written, ..sibling(&entry, value, replica_table) });
         }
         self.siblings.insert(name.to_owned(), siblings);
     }
@@ -333,6 +334,7 @@ fn sibling(entry: &LiveEntry<'_>, value: Json, replica_table: &ReplicaTable) -> 
         at: entry.at.ms(),
         base: None,
         no_base: None,
+        written: None,
         author: None,
     }
 }

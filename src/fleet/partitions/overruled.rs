@@ -7,7 +7,7 @@ use folkmoot_core::engine::Replica;
 use super::Partition;
 use super::conflicts::{SideWrite, WriteConflict, WriteConflictFinder};
 use super::reports::NAMES_MAX;
-use super::resolution::VALUE_BYTES_MAX;
+use super::resolution::shorten_writes;
 
 /// Reads the values from the documents that the report names. A field that was written since has only one value.
 pub fn overruled_values(replica: &Replica, partition: &Partition) -> Vec<OverruledField> {
@@ -16,7 +16,8 @@ pub fn overruled_values(replica: &Replica, partition: &Partition) -> Vec<Overrul
     let shown = |write: SideWrite| ConflictWrite {
         node: table.id(write.dot.slot()).node.to_string(),
         at_ms: write.at.ms(),
-        value: write.value.filter(|value| value.to_string().len() <= VALUE_BYTES_MAX),
+        value: write.value,
+        excerpt: None,
     };
     let mut fields = Vec::new();
     for name in &partition.overruled_documents.names {
@@ -27,7 +28,8 @@ pub fn overruled_values(replica: &Replica, partition: &Partition) -> Vec<Overrul
             writes.retain(|write| write.value.is_some());
             let Some(field) = register.map(|register| register.name()) else { continue };
             if writes.iter().any(|write| write.value != writes[0].value) && !view.siblings.contains_key(&field) {
-                let writes = writes.into_iter().map(shown).collect();
+                let mut writes = Vec::from_iter(writes.into_iter().map(shown));
+                shorten_writes(&mut writes);
                 fields.push(OverruledField { document: name.clone(), field, writes });
             }
             if fields.len() == NAMES_MAX {

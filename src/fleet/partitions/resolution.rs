@@ -8,14 +8,15 @@ use folkmoot_base::conflict_reason;
 use folkmoot_base::partitions::ConflictWrite;
 pub use folkmoot_base::partitions::PartitionConflict;
 use folkmoot_core::conflict::Conflict;
+use folkmoot_core::conflict::difference::{SHORT_CHARS_MAX, excerpt};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::conflicts::escalation;
 use folkmoot_core::engine::partition::ConflictRef;
 use serde::Deserialize;
-use serde_json::Map;
+use serde_json::{Map, Value as Json};
 
-/// The maximum size of a value in a report, measured as JSON text. Larger values are left out.
-pub const VALUE_BYTES_MAX: usize = 256;
+/// The maximum size of a value in a report, measured as JSON text. A report has only an excerpt of a larger one.
+const VALUE_BYTES_MAX: usize = 256;
 /// The status of a conflict that was ended by an ordinary write. Such a conflict is not listed and has no note.
 const WRITTEN: &str = "written_since";
 
@@ -45,6 +46,8 @@ fn report(reference: &ConflictRef, replica: &Replica) -> PartitionConflict {
         by: None,
         policy: None,
         value: None,
+        excerpt: None,
+        deleted_by: Vec::new(),
         writes: Vec::new(),
         why: conflict_reason::of_record(&Map::new()),
     };
@@ -52,15 +55,28 @@ fn report(reference: &ConflictRef, replica: &Replica) -> PartitionConflict {
         Some(conflict) => fill_from_conflict(&mut reported, &conflict),
         None => fill_from_note(&mut reported, replica),
     }
-    for value in reported.writes.iter_mut().map(|write| &mut write.value).chain([&mut reported.value]) {
-        value.take_if(|value| value.to_string().len() > VALUE_BYTES_MAX);
-    }
+    let written = shorten_writes(&mut reported.writes);
+    reported.excerpt = take_excerpt(&mut reported.value, &written);
     reported
+}
+
+/// Replaces each long value by an excerpt. Returns the whole values.
+pub(super) fn shorten_writes(writes: &mut [ConflictWrite]) -> Vec<Json> {
+    let written = Vec::from_iter(writes.iter().filter_map(|write| write.value.clone()));
+    for write in writes {
+        write.excerpt = take_excerpt(&mut write.value, &written);
+    }
+    written
+}
+
+fn take_excerpt(value: &mut Option<Json>, rivals: &[Json]) -> Option<String> {
+    let long = value.take_if(|value| value.to_string().len() > VALUE_BYTES_MAX)?;
+    Some(excerpt(&long, &Vec::from_iter(rivals), SHORT_CHARS_MAX))
 }
 
 fn write_of(sibling: &Sibling) -> ConflictWrite {
     let node = sibling.replica.split('/').next().unwrap_or_default().to_owned();
-    ConflictWrite { node, at_ms: sibling.at, value: Some(sibling.value.clone()) }
+    ConflictWrite { node, at_ms: sibling.at, value: Some(sibling.own_value().clone()), excerpt: None }
 }
 
 fn fill_from_conflict(reported: &mut PartitionConflict, conflict: &Conflict) {

@@ -70,10 +70,12 @@ impl Audit {
 
     /// Like [`Audit::describe`]. Also returns, for each record, who has made the writes that it is about.
     pub fn describe_with_authors(&self, records: &[Record]) -> (Vec<String>, Vec<Vec<AuditAuthor>>) {
-        let authors = self.node.history().authors_of_records(records);
-        let text =
-            |(record, authors): (&Record, &Vec<AuditAuthor>)| describe(record, &|actor| self.name_of(actor, authors));
-        (records.iter().zip(&authors).map(text).collect(), authors)
+        let writers = self.node.history().writers_of_records(records);
+        let told = records.iter().zip(writers).map(|(record, writers)| {
+            let text = describe(record, &|actor| self.name_of(actor, &writers.authors), &writers.deleters);
+            (text, writers.authors)
+        });
+        told.unzip()
     }
 
     /// Turns the id of a node into its name, with the authors who have written there. Any other actor stays as it is.

@@ -14,8 +14,9 @@ const NAMES_MAX: usize = 8;
 /// If the move of a VM was recorded more than this long after it happened, the sentence says how much earlier it was.
 const LATE_MS: u64 = 10_000;
 
-/// `name_of` turns the id of a node into its name, and leaves any other actor as it is.
-pub(super) fn describe(record: &Record, name_of: &dyn Fn(&str) -> String) -> String {
+/// `name_of` turns the id of a node into its name, and leaves any other actor as it is. If the record is about an
+/// edit that lost against a deletion, `deleters` has the ids of the nodes that deleted.
+pub(super) fn describe(record: &Record, name_of: &dyn Fn(&str) -> String, deleters: &[String]) -> String {
     let Record { kind, detail, at_ms, .. } = record;
     let by = &name_of(&record.actor);
     let text = |key: &str| text_of(&detail[key]);
@@ -55,7 +56,7 @@ pub(super) fn describe(record: &Record, name_of: &dyn Fn(&str) -> String) -> Str
         | Kind::RolledBack
         | Kind::Reopened
         | Kind::Undone
-        | Kind::Escalated => conflicts::describe(record, by, name_of),
+        | Kind::Escalated => conflicts::describe(record, by, name_of, deleters),
     }
 }
 

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use folkmoot_contract::VersionPage;
+use folkmoot_core::conflict::difference::excerpt;
 use folkmoot_core::conflict::{Class, Conflict};
 use folkmoot_core::document::Address;
 use serde_json::{Value, json};
@@ -54,7 +55,8 @@ struct ReportedWrite {
     at_ms: u64,
     node: String,
     document: String,
-    value: String,
+    /// `None` for a deletion.
+    value: Option<Value>,
 }
 
 /// Builds the text that explains the conflicts of a test cluster, from the history and the partitions of the test.
@@ -91,6 +93,8 @@ impl ConflictReport<'_> {
         writes.sort_by(|a, b| (a.at_ms, &a.node).cmp(&(b.at_ms, &b.node)));
         lines.push(title.to_owned());
         lines.extend(writes.iter().map(|ReportedWrite { at_ms, node, document, value }| {
+            let rivals = writes.iter().filter(|it| it.document == *document).filter_map(|it| it.value.as_ref());
+            let value = value.as_ref().map_or_else(|| "deleted".to_owned(), |value| short(value, rivals));
             format!("    {}  {node}  {document}  {value}", self.seconds(*at_ms))
         }));
         let cuts = Vec::from_iter(self.partitions.iter().filter(|cut| self.separates(cut, &writes)));
@@ -107,7 +111,8 @@ impl ConflictReport<'_> {
         let written = |sibling: &folkmoot_contract::Sibling| {
             let id = sibling.replica.split('/').next().unwrap_or_default();
             let node = self.nodes.iter().find(|node| node.id().to_string() == id).map_or(id, Node::name).to_owned();
-            ReportedWrite { at_ms: sibling.at, node, document: conflict.document.clone(), value: short(&sibling.value) }
+            let value = Some(sibling.own_value().clone());
+            ReportedWrite { at_ms: sibling.at, node, document: conflict.document.clone(), value }
         };
         conflict.siblings.iter().map(written).collect()
     }
@@ -125,8 +130,7 @@ impl ConflictReport<'_> {
                     at_ms: version.at.0.ms(),
                     node: version.by.join(", "),
                     document: document.clone(),
-                    value:
-                        version.written.or(version.fields).map_or_else(|| "deleted".to_owned(), |it| short(&json!(it))),
+                    value: version.written.or(version.fields).map(Value::Object),
                 })),
                 Err(error) => notes.push(format!("  The writes of {document} are unknown: {error}")),
             }
@@ -198,11 +202,11 @@ fn headline(conflict: &Conflict) -> String {
     };
     let cause = conflict.cause.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default();
     let seen = conflict.value.as_ref().filter(|_| conflict.field.is_some());
-    let seen = seen.map(|value| format!(". Readers see {}", short(value))).unwrap_or_default();
+    let rivals = conflict.siblings.iter().map(|sibling| &sibling.value);
+    let seen = seen.map(|value| format!(". Readers see {}", short(value, rivals))).unwrap_or_default();
     format!("{}: {what} ({}){cause}{seen}", conflict.document, conflict.status.name())
 }
 
-fn short(value: &Value) -> String {
-    let text = value.to_string();
-    text.char_indices().nth(VALUE_CHARS_MAX).map(|(end, _)| format!("{}…", &text[..end])).unwrap_or(text)
+fn short<'v>(value: &Value, rivals: impl Iterator<Item = &'v Value>) -> String {
+    excerpt(value, &Vec::from_iter(rivals), VALUE_CHARS_MAX)
 }

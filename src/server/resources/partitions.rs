@@ -57,7 +57,9 @@ async fn read(req: ApiRequest) -> HandlerResult<Partition> {
     // Only admins may read the values of system documents. The reason can quote them too.
     for conflict in partition.conflicts.iter_mut().filter(|conflict| !req.caller.has_document(&conflict.document)) {
         conflict.value = None;
+        conflict.excerpt = None;
         conflict.writes.clear();
+        conflict.deleted_by.clear();
         conflict.why = "Only an admin can see the values of this document.".to_owned();
     }
     Ok(partition)

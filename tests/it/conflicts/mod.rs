@@ -2,6 +2,7 @@
 
 pub mod advisor_knowledge;
 pub mod deletions;
+mod differences;
 pub mod embeddings;
 pub mod knowledge;
 mod missing_vectors;

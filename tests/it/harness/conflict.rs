@@ -98,6 +98,7 @@ pub fn without_authors(mut conflict: Value) -> Value {
     for sibling in conflict.get_mut("siblings").and_then(Value::as_array_mut).into_iter().flatten() {
         sibling.as_object_mut().unwrap().remove("author");
     }
+    conflict.as_object_mut().unwrap().remove("deleted_by");
     conflict
 }
 

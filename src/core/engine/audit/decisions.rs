@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value as Json, json};
 
-use super::events::{MANUAL, NODES_MAX, nodes_of_replicas, text_field, without_empty_fields};
+use super::events::{MANUAL, NODES_MAX, excerpt_if_long, nodes_of_replicas, text_field, without_empty_fields};
 use super::log::abbreviated;
 use super::{Audit, AuditContext};
 use crate::clock::{Dot, HybridTime, NodeId};
@@ -67,8 +67,9 @@ impl Audit {
         self.counts.count_resolution(MANUAL, outcome);
         let siblings = decision.get("siblings").and_then(Json::as_array);
         let replicas = siblings.into_iter().flatten().filter_map(|sibling| sibling["replica"].as_str());
+        let rivals = Vec::from_iter(siblings.into_iter().flatten().map(|sibling| &sibling["value"]));
         let detail = json!({
-            STRATEGY: MANUAL,
+            STRATEGY: MANUAL, "excerpt": decision.get("value").and_then(|value| excerpt_if_long(value, &rivals)),
             VALUE: decision.get("value").map(abbreviated), "how": decision.get("how").map(abbreviated),
             NODES: nodes_of_replicas(replicas), "dot": decision.get("dot"), "written_at": writer,
             BEFORE: before.map(|mark| mark.to_value()),

@@ -24,6 +24,7 @@ use super::log::abbreviated;
 use super::{Audit, AuditContext};
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
+use crate::conflict::difference::excerpt;
 use crate::conflict::policy::To;
 use crate::document::address::collection_of;
 use crate::document::collections::TOKENS;
@@ -48,7 +49,8 @@ const WRITE: &str = "write";
 const GOING_BACK: [&str; 2] = ["rollback", "discard"];
 /// The maximum number of nodes that one record lists.
 pub(super) const NODES_MAX: usize = 16;
-/// A record has the values of a conflict if they are at most this many, of this size each. That adds under 600 bytes.
+/// A record has the values of a conflict if they are at most this many, and an excerpt of each value above
+/// this size.
 const WRITES_MAX: usize = 4;
 const WRITE_BYTES_MAX: usize = 80;
 
@@ -104,7 +106,9 @@ impl Audit {
 
     fn record_settled(&mut self, conflict: &Conflict, cx: &mut AuditContext<'_>) {
         let value = conflict.value.as_ref().map(abbreviated);
-        let detail = json!({ STRATEGY: conflict.resolver, VALUE: value, "policy": conflict.policy });
+        let excerpt = excerpt_among_siblings(conflict.value.as_ref(), conflict);
+        let detail =
+            json!({ STRATEGY: conflict.resolver, VALUE: value, "excerpt": excerpt, "policy": conflict.policy });
         let kind = if was_rolled_back(conflict) { Kind::RolledBack } else { Kind::Resolved };
         let mut entry = with_conflict(self.entry(kind, cx.now), conflict).detail(without_empty_fields(detail));
         if let Some(policy) = &conflict.policy {
@@ -176,8 +180,10 @@ impl Audit {
                 let (writer, stamps) = write_that_ended(conflict, cx);
                 entry.actor = writer.map_or(entry.actor, |node| node.to_string());
                 let field = conflict.field.as_deref().unwrap_or_default();
-                let value = view.and_then(|view| path::get(&view.fields, field)).map(abbreviated);
-                let detail = json!({ STRATEGY: WRITE, VALUE: value, STAMPS: stamps });
+                let value = view.and_then(|view| path::get(&view.fields, field));
+                let excerpt = excerpt_among_siblings(value, conflict);
+                let detail =
+                    json!({ STRATEGY: WRITE, VALUE: value.map(abbreviated), "excerpt": excerpt, STAMPS: stamps });
                 self.record(entry.detail(without_empty_fields(detail)), cx);
             }
             (false, Some(decision)) if conflict.value.as_ref() != decision.get("value") => {
@@ -190,7 +196,11 @@ impl Audit {
                 let before = mark_before(&[&decision_name(&conflict.id), &conflict.document], cx);
                 let before = before.map(|mark| mark.to_value());
                 self.counts.count_resolution(MANUAL, "overruled");
-                let detail = json!({ "shown": shown, VALUE: value, BEFORE: before, STAMPS: stamps });
+                let detail = json!({
+                    "shown": shown, "shown_excerpt": excerpt_among_siblings(conflict.value.as_ref(), conflict),
+                    VALUE: value, "excerpt": excerpt_among_siblings(decision.get("value"), conflict),
+                    BEFORE: before, STAMPS: stamps,
+                });
                 self.record(entry.detail(without_empty_fields(detail)), cx);
             }
             (false, _) => {}
@@ -348,13 +358,29 @@ fn nodes_of(conflict: &Conflict) -> Vec<String> {
 
 /// Who wrote which value, the oldest first. Empty if the values would make the record large, or may be secret.
 fn writes_of(conflict: &Conflict) -> Vec<Json> {
-    let is_short = |sibling: &Sibling| text_bytes(&sibling.value) <= WRITE_BYTES_MAX;
-    let fits = conflict.siblings.len() <= WRITES_MAX && conflict.siblings.iter().all(is_short);
-    if !fits || conflict.field.is_none() || collection_of(&conflict.document) == TOKENS {
+    if conflict.siblings.len() > WRITES_MAX || conflict.field.is_none() || collection_of(&conflict.document) == TOKENS {
         return Vec::new();
     }
-    let write = |sibling: &Sibling| json!({ "node": sibling.replica.split('/').next(), VALUE: sibling.value });
+    let values = Vec::from_iter(conflict.siblings.iter().map(Sibling::own_value));
+    let write = |sibling: &Sibling| {
+        let node = sibling.replica.split('/').next();
+        match excerpt_if_long(sibling.own_value(), &values) {
+            Some(excerpt) => json!({ "node": node, "excerpt": excerpt }),
+            None => json!({ "node": node, VALUE: sibling.own_value() }),
+        }
+    };
     conflict.siblings.iter().rev().map(write).collect()
+}
+
+/// Shows where a long value differs from the first of its rivals.
+pub(super) fn excerpt_if_long(value: &Json, rivals: &[&Json]) -> Option<String> {
+    let rivals = &rivals[..rivals.len().min(WRITES_MAX)];
+    (text_bytes(value) > WRITE_BYTES_MAX).then(|| excerpt(value, rivals, WRITE_BYTES_MAX))
+}
+
+/// Shows which of the siblings has become this value, if it is long.
+fn excerpt_among_siblings(value: Option<&Json>, conflict: &Conflict) -> Option<String> {
+    excerpt_if_long(value?, &Vec::from_iter(conflict.siblings.iter().map(|sibling| &sibling.value)))
 }
 
 pub(super) fn nodes_of_replicas<'a>(replicas: impl Iterator<Item = &'a str>) -> Vec<String> {

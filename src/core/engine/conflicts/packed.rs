@@ -241,7 +241,8 @@ impl<'a> ListedConflict<'a> {
         let value = read_json(r.slice()?)?;
         let base = r.optional_slice()?.map(read_json).transpose()?;
         let no_base: Option<NoBase> = r.optional_slice()?.map(read_json).transpose()?;
-        Ok(Sibling { value, dot, replica, at, base, no_base, author: None })
+        let written = r.optional_slice()?.map(read_json).transpose()?;
+        Ok(Sibling { value, written, dot, replica, at, base, no_base, author: None })
     }
 }
 
@@ -318,7 +319,7 @@ impl ConflictPacker {
     }
 
     fn write_sibling(&mut self, w: &mut ByteWriter, sibling: &Sibling) {
-        let Sibling { value, dot, replica, at, base, no_base, author: _ } = sibling;
+        let Sibling { value, written, dot, replica, at, base, no_base, author: _ } = sibling;
         // The statements of knowledge have siblings whose dots are other texts.
         let digits = dot.strip_prefix(replica.as_str()).and_then(|rest| rest.strip_prefix(':'));
         let seq = digits.filter(|digits| !digits.starts_with(['0', '+'])).and_then(|digits| digits.parse().ok());
@@ -331,6 +332,7 @@ impl ConflictPacker {
         w.slice(&to_json(value));
         write_optional_json(w, base.as_ref());
         write_optional_json(w, no_base.as_ref());
+        write_optional_json(w, written.as_ref());
     }
 
     fn number_of(&mut self, replica: &str) -> usize {
@@ -405,6 +407,7 @@ mod tests {
             at: 1_800_000_000_000,
             base: None,
             no_base: None,
+            written: None,
             author: None,
         }
     }
@@ -426,6 +429,7 @@ mod tests {
         let mut siblings = Vec::from_iter(odd_dots.map(|dot| Sibling { dot: dot.into(), ..sibling(json!(0), "r", 1) }));
         siblings.push(Sibling { base: Some(Json::Null), ..sibling(json!({ "a": [20.0, u64::MAX, "\0"] }), "s", 9) });
         siblings.push(Sibling { no_base: Some(NoBase::Ambiguous), ..sibling(json!(0.1 + 0.2), "r", u64::MAX) });
+        siblings.push(Sibling { written: Some(json!({ "a": 1 })), ..sibling(json!({ "a": 1, "b": 2 }), "r", 3) });
         let dots = vec!["r:1".to_owned()];
         let full = Conflict {
             others: vec!["vms/2".into(), "vms/3".into()],

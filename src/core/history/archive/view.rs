@@ -17,6 +17,7 @@ use super::segment::{OmittedFields, PastOp, Segment, SegmentKind};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::crdt::Value;
 use crate::crdt::cell::{CellKey, is_removed_shares};
+use crate::crdt::creation::{CreationId, split_creation_ids};
 use crate::document::Document;
 use crate::document::address::collection_of;
 use crate::document::expiry::MARK_KEY;
@@ -208,6 +209,36 @@ impl ArchiveView {
         Ok(past.is_complete().then(|| past.document(name, ops)))
     }
 
+    /// The deletions against which the edits with these times have lost, the oldest first. A name can be used many
+    /// times, so these are only the deletions of the [creation](crate::crdt::creation) that the edits were made for.
+    pub fn deletions_against(&self, name: &str, edits_ms: &[u64]) -> Result<Vec<ArchivedChange>> {
+        let selection = Selection::document(name);
+        let segments = Vec::from_iter(self.ops.iter().chain(&self.bases).cloned());
+        let mut merge = SegmentMerger::new(&segments, self.replica_table(), &selection, Clock::new());
+        let mut ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
+        ops.retain(|op| self.live.clock.covers(op.entry.dot));
+        let (existence, others) = ops.iter().partition::<Vec<&PastOp<'_>>, _>(|op| op.key == EXISTENCE_KEY);
+        let (creations, mut deletions) =
+            existence.into_iter().partition::<Vec<&PastOp<'_>>, _>(|op| op.entry.value.is_some());
+        let edits = others.into_iter().filter(|op| edits_ms.contains(&op.entry.at.ms()));
+        let mut ids = BTreeSet::from_iter(edits.clone().flat_map(creation_ids));
+        // An increment names no creation. It was made for the newest one at its time.
+        if ids.is_empty() {
+            let edited = edits.map(|op| op.entry.at).max();
+            let earlier = creations.iter().copied().filter(|op| Some(op.entry.at) <= edited);
+            ids.extend(earlier.max_by_key(|op| op.entry.at).into_iter().flat_map(creation_ids));
+        }
+        let edited = creations.into_iter().filter(|op| creation_ids(op).iter().any(|id| ids.contains(id)));
+        let edited = BTreeSet::from_iter(edited.map(|op| op.entry.dot));
+        deletions.retain(|op| op.supersedes.iter().any(|dot| edited.contains(dot)));
+        let deletions = BTreeSet::from_iter(deletions.into_iter().map(|op| (op.entry.at, op.entry.dot)));
+        let change = |(at, dot): (HybridTime, Dot)| {
+            let writer = *self.replica_table().id(dot.slot());
+            ArchivedChange { at, document: name.to_owned(), writer, seq: dot.seq() }
+        };
+        Ok(deletions.into_iter().map(change).collect())
+    }
+
     /// The last share that a replica has written into this cell of a counter, even if it was removed since. `None` if
     /// the history lacks it, or lacks ops of the replica that may have a later one.
     pub fn last_share(&self, name: &str, key: &[u8], writer: Slot) -> Result<Option<(Dot, Vec<u8>)>> {
@@ -393,6 +424,10 @@ fn writes_of(ops: &mut [PastOp<'_>]) -> impl Iterator<Item = (HybridTime, Dot)> 
     ops.sort_unstable_by_key(write);
     let writes = ops.chunk_by(move |a, b| write(a) == write(b)).filter(move |ops| !is_cleanup(ops));
     writes.map(|ops| (ops[0].entry.at, ops[0].entry.dot))
+}
+
+fn creation_ids<'a>(op: &PastOp<'a>) -> &'a [CreationId] {
+    split_creation_ids(op.key, op.entry.value.unwrap_or_default()).0
 }
 
 /// Sorts the changes. If there are enough for a page, narrows them and `range` to this page.

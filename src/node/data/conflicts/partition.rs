@@ -110,7 +110,13 @@ impl Partitions {
     /// Finds a partition. `id` can be the id of any member's report on the partition. The id of the partition itself
     /// can change until all members have reported.
     pub fn get(&self, id: &str) -> Option<Partition> {
-        Some(with_details(&self.node, self.find(id)?))
+        Some(self.detailed(self.find(id)?))
+    }
+
+    fn detailed(&self, partition: Partition) -> Partition {
+        let mut partition = with_details(&self.node, partition);
+        self.node.history().add_deleters(&mut partition.conflicts);
+        partition
     }
 
     fn find(&self, id: &str) -> Option<Partition> {
@@ -120,7 +126,7 @@ impl Partitions {
     /// The newest finished partition.
     pub fn last(&self) -> Option<Partition> {
         let partition = partitions(&self.node.inner.replica.read()).pop()?;
-        Some(with_details(&self.node, partition))
+        Some(self.detailed(partition))
     }
 
     /// Lists at most `limit` findings of one kind. Call it again with `after` set to the page's `next`, until that is

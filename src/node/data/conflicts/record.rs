@@ -2,6 +2,7 @@
 //! So the node checks the content, and shortens any value that it quotes in an error.
 
 use folkmoot_contract::base::conflict_reason;
+use folkmoot_core::conflict::difference::excerpt;
 use folkmoot_core::conflict::{Class, Conflict};
 use folkmoot_core::document::{Address, AddressError, Sibling};
 use serde::Deserialize;
@@ -40,7 +41,8 @@ pub(super) fn decided_conflict(id: &str, fields: &Map<String, Json>) -> Option<C
 
 /// Describes how the conflict ended.
 pub(super) fn describe_ending(fields: &Map<String, Json>) -> Option<String> {
-    let shown = |key: &str| fields.get(key).map(shortened);
+    let values = Vec::from_iter(["value", "undid"].into_iter().filter_map(|key| fields.get(key)));
+    let shown = |key: &str| fields.get(key).map(|value| shortened(value, &values));
     let by = shown("by").map_or_else(String::new, |by| format!(" by {by}"));
     let value = shown("value").map_or_else(String::new, |value| format!(", with {value}"));
     match fields.get("status")?.as_str()? {
@@ -63,7 +65,7 @@ pub(super) fn describe_ending(fields: &Map<String, Json>) -> Option<String> {
             let to = shown("to").map_or_else(String::new, |to| format!(" to {to}"));
             Some(format!("it was escalated{to}, and its field was written later"))
         }
-        other => Some(format!("its status is {}{by}{value}", shortened(&other.into()))),
+        other => Some(format!("its status is {}{by}{value}", shortened(&other.into(), &[]))),
     }
 }
 
@@ -76,12 +78,8 @@ pub(super) fn into_json_object(json: Json) -> Map<String, Json> {
     if let Json::Object(fields) = json { fields } else { Map::new() }
 }
 
-/// Shortens a value for an error.
-pub(super) fn shortened(value: &Json) -> String {
-    const SHOWN_MAX: usize = 40;
-    let text = value.to_string();
-    match text.char_indices().nth(SHOWN_MAX) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text,
-    }
+/// Shortens a value for an error, around its differences from the other values in that error.
+pub(super) fn shortened(value: &Json, rivals: &[&Json]) -> String {
+    const SHOWN_MAX: usize = 64;
+    excerpt(value, rivals, SHOWN_MAX)
 }

@@ -367,6 +367,8 @@ fn overruled_sibling<'s>(
 
 /// The dots of siblings, with their values.
 fn format_siblings<'s>(siblings: impl IntoIterator<Item = &'s Sibling>) -> String {
-    let each = |sibling: &Sibling| format!("{} ({})", sibling.dot, shortened(&sibling.value));
-    siblings.into_iter().map(each).collect::<Vec<_>>().join(", ")
+    let siblings = Vec::from_iter(siblings);
+    let values = Vec::from_iter(siblings.iter().map(|sibling| &sibling.value));
+    let each = |sibling: &Sibling| format!("{} ({})", sibling.dot, shortened(&sibling.value, &values));
+    siblings.iter().copied().map(each).collect::<Vec<_>>().join(", ")
 }

@@ -71,7 +71,7 @@ fn lost_siblings(shown: &DocumentView, replica: &str, at: HybridTime) -> Vec<(St
             Some(changes) => changes.iter().any(|change| change.dots.contains(&own.dot)),
             None => !includes(path::get(&shown.fields, register), &own.value),
         };
-        lost.extend(is_lost.then(|| (register.clone(), own.value.clone())));
+        lost.extend(is_lost.then(|| (register.clone(), own.own_value().clone())));
     }
     lost
 }

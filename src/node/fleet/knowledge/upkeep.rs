@@ -165,7 +165,8 @@ fn sibling(state: &KnowledgeState, statement: &Statement) -> Option<Sibling> {
     let (at, replica) = state.statements.get(statement.name())?.1;
     let value = json!(statement);
     let dot = statement.id.clone();
-    Some(Sibling { value, dot, replica: replica.to_string(), at, base: None, no_base: None, author: None })
+    let replica = replica.to_string();
+    Some(Sibling { value, written: None, dot, replica, at, base: None, no_base: None, author: None })
 }
 
 fn write_pair(conflict: &str, pair: &StatementPair) -> Option<DocumentWrite> {

@@ -6,22 +6,22 @@ use serde_json::Value as Json;
 
 use super::{listed, many, names, text_of};
 
-/// A sentence describes a longer value instead of showing it, because JSON that is cut off is hard to read.
+/// If a record has no excerpt of a longer value, the sentence describes the value.
 const VALUE_CHARS_MAX: usize = 100;
 /// The commands accept the start of an id, and this many digits are unique among thousands of conflicts.
 const ID_DIGITS: usize = 8;
 
 /// `by` is the name of the record's actor.
-pub(super) fn describe(record: &Record, by: &str, name_of: &dyn Fn(&str) -> String) -> String {
+pub(super) fn describe(record: &Record, by: &str, name_of: &dyn Fn(&str) -> String, deleters: &[String]) -> String {
     let Record { kind, detail, .. } = record;
     if detail["grouped"].is_u64() {
         return of_group(*kind, detail);
     }
     let place = place_of(record);
-    let value = detail.get("value").map(value_of);
+    let value = shown(detail, "value", "excerpt");
     let with_value = |words: &str| value.as_ref().map(|value| format!("{words} {value}")).unwrap_or_default();
     match kind {
-        Kind::Detected => format!("{}{}", of_detection(record, name_of), wait_of(record)),
+        Kind::Detected => format!("{}{}", of_detection(record, name_of, deleters), wait_of(record)),
         Kind::Resolved => match text_of(&detail["strategy"]) {
             "write" if detail["missed"] == true => format!("the conflict of {place} has ended"),
             "write" => format!("a write of {by} ended the conflict of {place}{}", with_value(" with")),
@@ -35,8 +35,8 @@ pub(super) fn describe(record: &Record, by: &str, name_of: &dyn Fn(&str) -> Stri
         },
         Kind::RolledBack => format!("{} rolled {place} back{}", resolver_of(detail), with_value(" to")),
         Kind::Overruled => {
-            let shown = detail.get("shown").map(|shown| format!(" {}", value_of(shown))).unwrap_or_default();
-            format!("{by} overruled the resolver's choice{shown} for {place}{}", with_value(" with"))
+            let choice = shown(detail, "shown", "shown_excerpt").map(|it| format!(" {it}")).unwrap_or_default();
+            format!("{by} overruled the resolver's choice{choice} for {place}{}", with_value(" with"))
         }
         Kind::Reopened if detail["strategy"] == "manual" => format!("{by} reopened the conflict of {place}"),
         Kind::Reopened => format!("the conflict of {place} is open again{}", wait_of(record)),
@@ -57,7 +57,7 @@ pub(super) fn describe(record: &Record, by: &str, name_of: &dyn Fn(&str) -> Stri
     }
 }
 
-fn of_detection(record: &Record, name_of: &dyn Fn(&str) -> String) -> String {
+fn of_detection(record: &Record, name_of: &dyn Fn(&str) -> String, deleters: &[String]) -> String {
     let detail = &record.detail;
     let document = record.document.as_deref().unwrap_or("a document");
     let place = place_of(record);
@@ -71,7 +71,11 @@ fn of_detection(record: &Record, name_of: &dyn Fn(&str) -> String) -> String {
         _ if rule == ONE_HOST => {
             format!("VM {} has started before its old host confirmed the stop", document.trim_start_matches("vms/"))
         }
-        "deletion" => format!("{document} was deleted concurrently with an edit by {writers}"),
+        "deletion" if deleters.is_empty() => format!("{document} was deleted concurrently with an edit by {writers}"),
+        "deletion" => {
+            let deleters = listed(deleters.iter().map(|node| name_of(node)).collect());
+            format!("{deleters} deleted {document} concurrently with an edit by {writers}")
+        }
         "contradiction" => format!("{document} contradicts {others}"),
         "duplicate" => format!("{document} says the same as {others}"),
         "overlap" => format!("{document} overlaps with {others}"),
@@ -80,7 +84,10 @@ fn of_detection(record: &Record, name_of: &dyn Fn(&str) -> String) -> String {
             format!("{document} breaks the rule {rule}{together}")
         }
         _ if detail["writes"].is_array() => {
-            let write = |it: &Json| format!("{} wrote {}", name_of(text_of(&it["node"])), value_of(&it["value"]));
+            let write = |it: &Json| {
+                let value = shown(it, "value", "excerpt").unwrap_or_default();
+                format!("{} wrote {value}", name_of(text_of(&it["node"])))
+            };
             format!("{} to {place} concurrently", listed(all("writes").map(write).collect()))
         }
         _ => format!("{writers} wrote {place} concurrently"),
@@ -128,6 +135,11 @@ fn place_of(Record { document, field, .. }: &Record) -> String {
 fn resolver_of(detail: &Json) -> String {
     let resolver = detail["strategy"].as_str().map_or("the field's type".to_owned(), |it| format!("the resolver {it}"));
     detail["policy"].as_str().map_or(resolver.clone(), |policy| format!("{resolver} of the policy {policy}"))
+}
+
+/// A value in the detail of a record. The excerpt of a long one shows where it differs from the other values.
+fn shown(detail: &Json, value_key: &str, excerpt_key: &str) -> Option<String> {
+    detail[excerpt_key].as_str().map(str::to_owned).or_else(|| detail.get(value_key).map(value_of))
 }
 
 fn value_of(value: &Json) -> String {

@@ -14,7 +14,7 @@ fn sentence(kind: Kind, detail: Json) -> String {
         previous: [0; 32],
         hash: [0; 32],
     };
-    super::describe(&record, &|actor| actor.replace("id-", ""))
+    super::describe(&record, &|actor| actor.replace("id-", ""), &[])
 }
 
 #[test]
