@@ -20,14 +20,11 @@ const EXPLAIN_MS = 10_000;
 
 /** Runs `test` with `{ nodes, page, proxy, open }`. Fails if a page throws an error or breaks its security policy. */
 export async function withFleet(count, test) {
-  const flags = ['--json', 'cluster', '--nodes', count];
-  const cluster = spawn(process.argv[2], flags, { stdio: ['ignore', 'pipe', 'ignore'] });
-  const ended = once(cluster, 'exit');
-  const starting = nodesOf(cluster, count);
+  const cluster = startCluster(count);
   let browser, proxy;
   try {
     browser = await launch();
-    const nodes = await starting;
+    const nodes = await cluster.nodes;
     proxy = await startProxy(new URL(nodes[0].api).port);
     const page = await browser.newPage({ viewport: { width: 1280, height: 720 } });
     page.setDefaultTimeout(WAIT_MS);
@@ -44,9 +41,20 @@ export async function withFleet(count, test) {
   } finally {
     await browser?.close();
     proxy?.close();
+    await cluster.stop();
+  }
+}
+
+/** Returns `nodes`, a promise of the nodes once they have found each other, and the function `stop`. */
+export function startCluster(count) {
+  const flags = ['--json', 'cluster', '--nodes', count];
+  const cluster = spawn(process.argv[2], flags, { stdio: ['ignore', 'pipe', 'ignore'] });
+  const ended = once(cluster, 'exit');
+  async function stop() {
     cluster.kill('SIGINT');
     await ended;
   }
+  return { nodes: nodesOf(cluster, count), stop };
 }
 
 /** Says where a script has failed, and what there was to see. The summary of CI keeps only a few short lines. */

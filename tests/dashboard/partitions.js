@@ -77,7 +77,10 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   async function expectSecond() {
     await expectRow('apps/web', /node-3 wrote "web:1.9", node-1 wrote "web:2.1"/, /decided/, /Waits for a person/);
     await expectRow('dbs/rack', /^$/, /Not decided/, /The rule fits the rack is broken/);
-    await expectRow('dbs/gone', /^node-1 wrote 2 to size$/, /The deletion won/, /deletion won over a concurrent edit/);
+    // The history names who deleted, and it arrives a moment after the documents.
+    await row('dbs/gone').getByText('deleted the document').waitFor();
+    await expectRow('dbs/gone', /^node-3 deleted the document, node-1 wrote 2 to size$/, /The deletion won/,
+      /deletion won over a concurrent edit/);
     await expectRow('dbs/long', /west", node-1 wrote .*east"$/, /west" from node-3/, /The later write won/);
     await expectRow('dbs/nested', /node-3 wrote {"port":2}/, /^{"port":2} from node-3$/, /The later write won/);
   }

@@ -5,8 +5,9 @@ import { execFileSync } from 'node:child_process';
 import { ask, checkAccess, fill, logIn, until, withFleet } from './fleet.js';
 
 const [program, pictures] = process.argv.slice(2);
+const EXCERPTS = ['east', 'west'].map((end) => `"${'a'.repeat(16)}…${'a'.repeat(16)}${end}"`);
 /** The only JSON that the page may show. */
-const OWN_VALUES = ['"web:2.1"', '"web:1.9"', '{"port":80}', '{"port":81}', '"running"', '"stopped"'];
+const OWN_VALUES = ['"web:2.1"', '"web:1.9"', '{"port":80}', '{"port":81}', '"running"', '"stopped"', ...EXCERPTS];
 const SENTENCES = [
   'node-3 is unreachable',
   'node-3 is back',
@@ -14,9 +15,9 @@ const SENTENCES = [
   'node-1 wrote "web:2.1" and node-3 wrote "web:1.9" to image in apps/web concurrently; the conflict',
   'the resolver priority settled the conflict of state in hosts/ash with "running"',
   'node-1 wrote {"port":80} and node-3 wrote {"port":81} to listen in hosts/oak concurrently',
-  'node-1 and node-3 wrote text in notes/long concurrently',
-  'settled the conflict of text in notes/long with a value of 2002 bytes',
-  'notes/gone was deleted concurrently with an edit by node-3',
+  `node-1 wrote ${EXCERPTS[0]} and node-3 wrote ${EXCERPTS[1]} to text in notes/long concurrently`,
+  `settled the conflict of text in notes/long with ${EXCERPTS[1]}`,
+  'node-1 deleted notes/gone concurrently with an edit by node-3',
   'the deletion of notes/gone won over the edit',
   'resolved the conflict of image in apps/web with "web:2.1"',
 ];
@@ -43,13 +44,13 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await ask(first, 'PATCH', 'docs/apps/web', { image: 'web:2.1' });
   await ask(first, 'PATCH', 'docs/hosts/ash', { state: 'running' });
   await ask(first, 'PUT', 'docs/hosts/oak', { listen: { port: 80 } });
-  await ask(first, 'PUT', 'docs/notes/long', { text: 'a'.repeat(2_000) });
+  await ask(first, 'PUT', 'docs/notes/long', { text: `${'a'.repeat(2_000)}east` });
   await ask(first, 'DELETE', 'docs/notes/gone');
   await isTold('node-3 is unreachable');
   await ask(third, 'PATCH', 'docs/apps/web', { image: 'web:1.9' });
   await ask(third, 'PATCH', 'docs/hosts/ash', { state: 'stopped', note: 'repair' });
   await ask(third, 'PUT', 'docs/hosts/oak', { listen: { port: 81 } });
-  await ask(third, 'PUT', 'docs/notes/long', { text: 'b'.repeat(2_000) });
+  await ask(third, 'PUT', 'docs/notes/long', { text: `${'a'.repeat(2_000)}west` });
   await ask(third, 'PATCH', 'docs/notes/gone', { n: 2 });
   await block('DELETE');
   await isTold('to image in apps/web');
@@ -71,7 +72,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   const shown = [await table.innerText(), ...tooltips].join('\n');
   const rest = OWN_VALUES.reduce((text, value) => text.replaceAll(value, ''), shown);
   assert.doesNotMatch(rest, /[{}[\]"]|\bnull\b|[0-9a-zA-Z]{32}/);
-  const printed = timeline().replaceAll('`', '');
+  const printed = timeline();
   const sentences = await table.locator('.sentence').allTextContents();
   assert.deepEqual(sentences.filter((sentence) => !printed.includes(sentence)), []);
 

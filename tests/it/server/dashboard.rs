@@ -59,6 +59,20 @@ async fn the_conflicts_and_the_report_of_a_partition_say_who_wrote_what_and_show
 
 #[tokio::test]
 #[ignore = "needs Chromium, Node and the packages of .ci/install"]
+async fn each_page_shows_where_long_values_differ_and_who_wrote_what() {
+    let _room = Cluster::start_alone(0).await;
+    run("differences.js");
+}
+
+#[tokio::test]
+#[ignore = "needs Firefox, Node and the packages of .ci/install"]
+async fn firefox_shows_large_integers_exactly_and_writes_them_back() {
+    let _room = Cluster::start_alone(0).await;
+    run("firefox.js");
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
 async fn the_report_of_a_simulation_works_without_a_network() {
     let _room = Cluster::start_alone(0).await;
     run("report.js");

@@ -1,27 +1,31 @@
 // One conflict: its values side by side, and a way to keep one of them.
 
 import { useState } from '../vendor/hooks.js';
-import { request, useAnswer } from '../api.js';
+import { request, TIMED_REFRESH_MS, useAnswer } from '../api.js';
 import { conflicts, nameOf } from '../live.js';
 import { link } from '../route.js';
 import { Action, editHint } from '../parts/action.js';
-import { marked } from '../parts/diff.js';
+import { excerpt, marked } from '../parts/diff.js';
 import { KnowledgeConflict, isKnowledgeConflict, readers } from '../parts/statements.js';
-import { exactTime, json, operand } from '../parts/text.js';
+import { exactTime, operand } from '../parts/text.js';
 import { badge, code, documentLink, html, prose, shown } from '../parts/view.js';
+
+const valuesOf = (siblings) => siblings.map(({ value }) => value);
 
 export function Conflict({ id = '' }) {
   const path = `v1/conflicts/${encodeURIComponent(id)}`;
   const { waiting = [], settled = [] } = conflicts.value.data ?? {};
   const note = [...waiting, ...settled].find((note) => note.id === id);
-  const answer = useAnswer(path, { watch: note?.document, version: note?.position });
+  // The authors come from the history, which arrives a moment after the documents.
+  const everyMs = TIMED_REFRESH_MS;
+  const answer = useAnswer(path, { watch: note?.document, version: note?.position, everyMs });
   const [resolved, setResolved] = useState();
   if (resolved) {
-    const { conflict: { document, field }, value } = resolved;
+    const { conflict: { document, field, siblings = [] }, value } = resolved;
     return html`<p class="note good" role="status">
       Resolved. ${isKnowledgeConflict(document)
         ? `Readers see ${readers(value)}`
-        : html`The field ${code(field)} of ${documentLink(document)} is now ${code(json(value))}.`}
+        : html`The field ${code(field)} of ${documentLink(document)} is now ${excerpt(value, valuesOf(siblings))}.`}
       ${' '}<a href=${link('conflicts')}>Show the other conflicts</a>
     </p>`;
   }
@@ -37,7 +41,9 @@ export function Conflict({ id = '' }) {
       ${conflict.others?.length > 0 && html`<p>
         It also involves ${conflict.others.slice(0, 20).map((name) => html`${documentLink(name)} `)}
       </p>`}
-      ${conflict.value !== undefined && html`<p>Readers see ${code(json(conflict.value))}.</p>`}
+      ${conflict.value !== undefined && html`<p>
+        Readers see ${excerpt(conflict.value, valuesOf(conflict.siblings ?? []))}.
+      </p>`}
       ${conflict.siblings?.length > 0 ? editHint('keep a value') : html`<p>To resolve it, correct the document.</p>`}
     </div>
     <div class="siblings">${conflict.siblings?.map((sibling) => html`
@@ -46,7 +52,7 @@ export function Conflict({ id = '' }) {
 }
 
 /** The edits that lost against the deletion of their document. */
-function deletion({ id, document, status, why, siblings }) {
+function deletion({ id, document, status, why, siblings, deleted_by: deletions = [] }) {
   return html`<div class="card">
       <h2>${document} ${badge(status)}</h2>
       <p>${prose(why)}</p>
@@ -54,26 +60,38 @@ function deletion({ id, document, status, why, siblings }) {
         If its name is free, ${code(`folkmoot conflicts undo ${operand(id)}`)} brings the document back with the edit.
       </p>
     </div>
-    <div class="siblings">${siblings.map(({ dot, replica, at, value }) => html`<div class="card" key=${dot}>
-      <div class="card-head"><h3>${nameOf(replica)} wrote</h3><span class="muted">${exactTime(at)}</span></div>
-      ${marked(value, value)}
-    </div>`)}</div>`;
+    <div class="siblings">
+      ${deletions.map(({ node, author, at_ms: at }) => html`<div class="card">
+        ${head(`${nameOf(node)} deleted the document`, author, at)}
+      </div>`)}
+      ${deletions.length === 0 && html`<div class="card">
+        <p class="muted">The history of this node does not say who deleted the document.</p>
+      </div>`}
+      ${siblings.map(({ dot, replica, author, at, value }) => html`<div class="card" key=${dot}>
+        ${head(`${nameOf(replica)} wrote`, author, at)}
+        ${marked(value, valuesOf(siblings))}
+      </div>`)}
+    </div>`;
 }
 
+const head = (title, author, at) => html`<div class="card-head">
+  <h3>${title}</h3><span class="muted">${author && `${author} · `}${exactTime(at)}</span>
+</div>`;
+
 function Sibling({ conflict, sibling, path, onDone }) {
-  const other = conflict.siblings.find(({ dot }) => dot !== sibling.dot) ?? sibling;
   const body = { choose: sibling.dot, by: 'dashboard' };
   const send = (isPreview) => request('POST', `${path}/resolve?dry_run=${isPreview}`, { body });
-  const show = ({ value }) => html`<div class="siblings">
-    <div><h3>Readers see now</h3>${marked(conflict.value, value)}</div>
-    <div><h3>Readers will see</h3>${marked(value, conflict.value)}</div>
+  const show = ({ conflict: { value: now }, value }) => html`<div class="siblings">
+    <div><h3>Readers see now</h3>${marked(now, [value])}</div>
+    <div><h3>Readers will see</h3>${marked(value, [now])}</div>
   </div>`;
   const effect = (preview) => [preview.conflict.value, preview.value];
   const writer = nameOf(sibling.replica);
   return html`<div class="card">
-    <div class="card-head"><h3>${writer} wrote</h3>
-      <span class="muted">${sibling.author && `${sibling.author} · `}${exactTime(sibling.at)}</span></div>
-    ${marked(sibling.value, other.value)}
+    ${head(`${writer} wrote`, sibling.author, sibling.at)}
+    ${sibling.written && html`<div>${marked(sibling.written)}</div>
+      <p class="muted">Together with the other edits, that gives</p>`}
+    ${marked(sibling.value, valuesOf(conflict.siblings))}
     <${Action} label="Keep the value of ${writer}" confirm="Resolve" ...${{ send, show, effect, onDone }} />
   </div>`;
 }

@@ -5,9 +5,10 @@ import { pathOf, request, useAnswer } from '../api.js';
 import { conflicts } from '../live.js';
 import { withQuery } from '../route.js';
 import { Action, editHint } from '../parts/action.js';
-import { fieldChanges, marked } from '../parts/diff.js';
+import { excerpt, marked, previewOf } from '../parts/diff.js';
+import { memberOf } from '../parts/difference.js';
 import { PagedTable } from '../parts/listing.js';
-import { json, names, time, writers } from '../parts/text.js';
+import { names, time, writers } from '../parts/text.js';
 import { badge, Card, code, coverageNote, empty, failure, html, prose, shown } from '../parts/view.js';
 import { conflictLink } from './conflicts.js';
 
@@ -51,9 +52,12 @@ function Slider({ history: { items, next, coverage }, chosen, before, choose }) 
   const stops = before ? [null, ...items] : [null, ...items.slice(1)];
   const index = chosen ? stops.findIndex((stop) => stop?.at === chosen.at) : 0;
   const last = stops.length - 1;
-  const version = chosen ?? (before ? null : items[0]);
-  const by = version?.by.length ? ` by ${writers(version)}` : '';
-  const text = `${chosen ? 'Past version' : 'Current version'}${version ? `: ${time(version.at)}${by}` : ''}`;
+  // The newest writes may have lost against an older one, which then is the one that readers see.
+  const newest = before ? [] : items.slice(0, items.findIndex(({ diff }) => diff) + 1 || undefined);
+  const versions = chosen ? [chosen] : newest;
+  const version = versions.at(-1);
+  const details = version ? `: ${time(version.at)}${origin(version)}` : '';
+  const text = `${chosen ? 'Past version' : 'Current version'}${details}`;
   return html`<label class="slider">${text}
       <input type="range" min="0" max=${last} value=${index < 0 ? 0 : last - index} disabled=${last === 0}
         aria-valuetext=${text} onInput=${(event) => choose(stops[last - event.target.value])} />
@@ -63,27 +67,36 @@ function Slider({ history: { items, next, coverage }, chosen, before, choose }) 
       <span>${before && html`<button onClick=${() => choose(null, null)}>Newest</button>`} now</span>
     </div>
     ${version && html`<${Version} ...${{ version }} />`}
+    ${versions.flatMap(overruledNotes)}
     ${coverageNote(coverage)}`;
 }
 
-function Version({ version: { name, concurrent_with: others = [], overruled = [] } }) {
+function origin(version) {
+  if (!version.by.length) return '';
+  if (!version.diff) return `, after a write by ${writers(version)} that changed nothing for readers`;
+  return `${version.diff.change === 'deleted' ? ', deleted' : ''} by ${writers(version)}`;
+}
+
+function Version({ version: { name, concurrent_with: others = [] } }) {
   return html`<p class="muted">
-      The name of this version is ${code(name)}.${others.length > 0 && ` It was concurrent with ${names(others)}.`}
-    </p>
-    ${overruled.map(({ field, by, value }) => html`<p class="note">
-      ${by} wrote ${code(json(value, Infinity))} to ${field}, which was overruled.
-    </p>`)}`;
+    The name of this version is ${code(name)}.${others.length > 0 && ` It was concurrent with ${names(others)}.`}
+  </p>`;
+}
+
+function overruledNotes({ overruled = [], fields }) {
+  const winners = (field) => [memberOf(fields, field)].filter((value) => value !== undefined);
+  return overruled.map(({ field, by, value }) => html`<p class="note">
+    ${by} wrote ${excerpt(value, winners(field))} to ${field}, which was overruled.
+  </p>`);
 }
 
 function Fields({ now, past }) {
   const rows = Object.keys({ ...now, ...past?.fields }).sort();
-  // A field can have a name that every object inherits, such as `constructor`.
-  const valueIn = (fields) => (field) => (fields && Object.hasOwn(fields, field) ? fields[field] : undefined);
-  const [then, current] = [valueIn(past ? past.fields : now), valueIn(now)];
+  const cell = (own, other) => (field) => marked(memberOf(own, field), past ? [memberOf(other, field)] : []);
   const columns = {
     Field: (field) => field,
-    ...(past && { [time(past.at)]: (field) => marked(then(field), current(field)) }),
-    Now: (field) => marked(current(field), then(field)),
+    ...(past && { [time(past.at)]: cell(past.fields, now) }),
+    Now: cell(now, past?.fields),
   };
   return html`${!now && html`<p>${badge('deleted')} This document does not exist now.</p>`}
     <div class="fields"><${PagedTable} label="Fields" columns=${columns} rows=${rows} none="No fields." /></div>`;
@@ -92,7 +105,7 @@ function Fields({ now, past }) {
 function Restore({ name, chosen, onDone }) {
   const send = (dry_run) => request('POST', 'v1/restore', { body: { documents: `=${name}`, at: chosen.at, dry_run } });
   const show = (report) => html`
-    ${report.changes.map(({ change, fields }) => html`<p>${name} ${badge(change)}</p>${fieldChanges(fields, 50)}`)}
+    ${report.changes.map(({ change, fields }) => html`<p>${name} ${badge(change)}</p>${previewOf(fields)}`)}
     ${report.changes.length === 0 && html`<p>The restore changes nothing.</p>`}
     ${caveats(report)}`;
   const effect = (report) => report.changes;

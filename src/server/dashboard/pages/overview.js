@@ -168,7 +168,7 @@ function Changes() {
   const options = { watch: '', pauseMs: CHANGES_PAUSE_MS };
   return shown(useAnswer(`v1/changes?from=-1h&limit=${LINES_MAX}`, options), ({ items, next }) => {
     const line = ({ document, change, fields, at, by, authors }) => html`<span>${documentLink(document)} ${badge(change)}</span>
-      <span class="muted">${time(at).slice(11)} by ${writers({ by, authors })}</span>${fieldChanges(fields.slice(0, 1), 1)}`;
+      <span class="muted">${time(at).slice(11)} by ${writers({ by, authors })}</span>${fieldChanges(fields, 1)}`;
     return lines(items, next ? 'The latest writes changed nothing.' : 'No change in the last hour.', line);
   });
 }

@@ -5,7 +5,7 @@ import { isAdmin } from '../live.js';
 import { link, submitTo, withQuery } from '../route.js';
 import { Listing } from '../parts/listing.js';
 import { many, time } from '../parts/text.js';
-import { badge, Card, code, documentLink, html, prose } from '../parts/view.js';
+import { badge, Card, code, documentLink, html } from '../parts/view.js';
 import { hostsOf, vmLink } from './vms.js';
 
 const LINKS_MAX = 8;
@@ -33,7 +33,8 @@ function linksOf({ kind, document, conflict, detail }) {
 const COLUMNS = {
   Time: (record) => time(record.at_ms),
   Kind: ({ kind, detail }) => badge(kind, kind === 'vm_moved' ? 'busy' : TONES[detail?.severity ?? detail?.change]),
-  Event: ({ text }) => html`<span class="sentence">${prose(text)}</span>`,
+  // The sentence quotes names and values, so a backtick in it is no markup.
+  Event: ({ text }) => html`<span class="sentence verbatim">${text}</span>`,
   About: (record) => listed(linksOf(record)),
 };
 

@@ -1,48 +1,96 @@
-// Shows how values differ.
+// Shows values with their differences marked. It shortens what they share, and a button shows each value whole.
 
-import { cut, json } from './text.js';
+import { useMemo, useState } from '../vendor/hooks.js';
+import { piecesOf, smallestChanges, textPieces } from './difference.js';
+import { letterAt, many, number } from './text.js';
 import { html } from './view.js';
 
-const CHARACTERS_MAX = 4_000;
-/** Equal text before the first difference is shortened to this length, so that the difference is visible. */
-const CONTEXT_MAX = 400;
+/**
+ * How much of a value is shown at first, in characters. `context` is kept around each difference, and `plain` of a
+ * value without differences. `marked` limits each difference, and `total` all of them.
+ */
+const BLOCK = { context: 160, plain: 4_000, marked: Infinity, total: Infinity };
+const LINE = { context: 20, plain: 64, marked: 120, total: 320 };
+/** Before a write, nobody should have to click to see a difference. */
+const PREVIEW = { ...LINE, plain: 4_000, marked: Infinity, total: Infinity };
+const PREVIEWED_CHANGES_MAX = 500;
 
-const textOf = (value) => (value === undefined ? '' : JSON.stringify(value, null, 2));
-
-/** Shows `value`, and marks the words from the first to the last difference from `other`. */
-export function marked(value, other) {
+/** Shows a value on several lines, and marks where it differs from any of the `rivals`. */
+export function marked(value, rivals = []) {
   if (value === undefined) return html`<span class="muted">no value</span>`;
-  const [own, theirs] = [value, other].map((each) => textOf(each).split(/(?<=\s)/));
-  const shared = Math.min(own.length, theirs.length);
-  let [start, end] = [0, 0];
-  while (start < shared && own[start] === theirs[start]) start++;
-  while (start + end < shared && own.at(-1 - end) === theirs.at(-1 - end)) end++;
-  const part = (from, to) => cut(own.slice(from, to).join(''), CHARACTERS_MAX);
-  if (start === own.length) return html`<pre>${part(0)}</pre>`;
-  const lead = own.slice(0, start).join('');
-  const context = lead.length > CONTEXT_MAX ? `…${lead.slice(-CONTEXT_MAX)}` : lead;
-  return html`<pre>${context}<mark>${part(start, own.length - end)}</mark>${part(own.length - end)}</pre>`;
+  return html`<pre><${Value} ...${{ value, rivals }} limits=${BLOCK} indent="" /></pre>`;
 }
 
-/** Shows the first `max` entries of `{ field, before, after }`, one on each line. */
-export function fieldChanges(changes, max) {
-  const fields = changes.flatMap(narrowed);
+/** Like `marked`, within a sentence. */
+export const excerpt = (value, rivals = []) => html`<code><${Value} ...${{ value, rivals }} limits=${LINE} /></code>`;
+
+/** Like `excerpt`, for a text that people have written. */
+export const quotation = (value, rivals) => html`“<${Value} ...${{ value, rivals }} limits=${LINE} isText />”`;
+
+/** Shows the first `max` changes in a list of `{ field, before, after }`, one on each line. */
+export const fieldChanges = (fields, max) => html`<${Changes} ...${{ fields, max }} limits=${LINE} />`;
+
+/** Like `fieldChanges`, for changes that the user is about to confirm. */
+export const previewOf = (fields) =>
+  html`<${Changes} fields=${fields} max=${PREVIEWED_CHANGES_MAX} limits=${PREVIEW} />`;
+
+function Changes({ fields, max, limits }) {
+  const [showsAll, setShowsAll] = useState(false);
+  const changes = useMemo(
+    () => fields.flatMap(({ field, before, after }) => smallestChanges(field, before, after)), [fields]);
+  const shown = (value, ...rivals) => html`<${Value} ...${{ value, rivals, limits }} />`;
+  function describe({ path, before, after, from }) {
+    if (from !== undefined) return html`${shown(after)} moved from [${from}]`;
+    if (after === undefined) return html`<del>${shown(before)}</del> → removed`;
+    if (before === undefined) return html`${path.endsWith(']') && 'added '}<ins>${shown(after)}</ins>`;
+    return html`<del>${shown(before, after)}</del> → <ins>${shown(after, before)}</ins>`;
+  }
   return html`<ul class="changes">
-    ${fields.slice(0, max).map(({ field, before, after }) => html`<li>
-      ${field}${' '}
-      ${before !== undefined && html`<del>${json(before, 60)}</del> → `}
-      ${after === undefined ? 'removed' : html`<ins>${json(after, 60)}</ins>`}
-    </li>`)}
-    ${fields.length > max && html`<li class="muted">and ${fields.length - max} more</li>`}
+    ${changes.slice(0, showsAll ? Infinity : max).map((change) => html`<li>${change.path} ${describe(change)}</li>`)}
+    ${!showsAll && changes.length > max && html`<li>
+      <button class="more" onClick=${() => setShowsAll(true)}>and ${number(changes.length - max)} more</button>
+    </li>`}
   </ul>`;
 }
 
-/** Reduces the change of an object to the keys that differ. Cut off, the two whole objects could look the same. */
-function narrowed({ field, before, after }) {
-  const isObject = (value) => value && Object.getPrototypeOf(value) === Object.prototype;
-  if (!isObject(before) || !isObject(after)) return [{ field, before, after }];
-  const [old, now] = [before, after].map((object) => new Map(Object.entries(object)));
-  return Object.keys({ ...before, ...after })
-    .filter((key) => textOf(old.get(key)) !== textOf(now.get(key)))
-    .flatMap((key) => narrowed({ field: `${field}.${key}`, before: old.get(key), after: now.get(key) }));
+function Value({ value, rivals, limits, indent, isText }) {
+  const [isWhole, setWhole] = useState(false);
+  const pieces = useMemo(() => (isText ? textPieces : piecesOf)(value, rivals, indent), [value, ...rivals]);
+  const show = ({ text, differs, label }) => {
+    if (!label) return differs ? html`<mark>${text}</mark>` : text;
+    return html`<button class="more" title="Show the whole value" onClick=${() => setWhole(true)}>${label}</button>`;
+  };
+  if (!isWhole) return shortened(pieces, limits).map(show);
+  return [pieces.map(show), ' ', html`<button class="more" onClick=${() => setWhole(false)}>Shorten</button>`];
+}
+
+/** Replaces parts of the pieces by `{ label }`. It never leaves out a difference without saying so. */
+function shortened(pieces, limits) {
+  const { context, plain, marked, total } = limits;
+  if (pieces.length === 1 && !pieces[0].differs) return ends(pieces[0], plain, limits);
+  const shown = [];
+  let length = 0;
+  for (const [index, piece] of pieces.entries()) {
+    if (piece.differs && length > total) {
+      const count = pieces.slice(index).filter(({ differs }) => differs).length;
+      return [...shown, { label: `… ${many(count, 'more difference')}` }];
+    }
+    const parts = ends(piece, piece.differs ? marked : 2 * context, limits);
+    length += parts.reduce((sum, { text = '' }) => sum + text.length, 0);
+    shown.push(...parts);
+  }
+  return shown;
+}
+
+/** Keeps about `length` characters of a piece, half of them at each end. It cuts between lines if it can. */
+function ends({ text, differs }, length, limits) {
+  // A few characters are not worth a click.
+  if (text.length <= 1.5 * length) return [{ text, differs }];
+  let [from, to] = [length / 2, text.length - length / 2].map((index) => letterAt(text, index).start);
+  const [lineEnd, lineStart] = [text.lastIndexOf('\n', from), text.indexOf('\n', to)];
+  if (lineEnd >= 0 && lineStart >= 0) [from, to] = [lineEnd + 1, lineStart];
+  const lines = text.slice(from, to).split('\n').length;
+  const amount = lines > 1 ? many(lines, 'more line') : many(to - from, 'more character');
+  const label = limits === BLOCK ? `… ${amount}: show the whole value …` : '…';
+  return [{ text: text.slice(0, from), differs }, { label }, { text: text.slice(to), differs }];
 }

@@ -2,13 +2,27 @@
 
 const NUMBER = new Intl.NumberFormat('en');
 const COMPACT = new Intl.NumberFormat('en', { notation: 'compact' });
+const LETTERS = new Intl.Segmenter();
 const NAMES_MAX = 3;
 
 export const number = (value) => NUMBER.format(value);
 export const compact = (value) => COMPACT.format(value);
 export const many = (count, noun) => `${number(count)} ${noun}${count === 1 ? '' : 's'}`;
 export const words = (name) => name.replaceAll('_', ' ');
-export const cut = (text, length) => (text.length > length ? `${text.slice(0, length)}…` : text);
+
+/** The range of the letter at an index. A cut inside it would break an emoji, or take the accent from a letter. */
+export function letterAt(text, index) {
+  const { index: start = text.length, segment = '' } = LETTERS.segment(text).containing(index) ?? {};
+  return { start, end: start + segment.length };
+}
+
+/** Leaves out the middle of a long text, because similar names and values often differ at their ends. */
+export function cut(text, length) {
+  if (text.length <= length) return text;
+  const [from, to] = [length / 2, text.length - length / 2].map((index) => letterAt(text, index).start);
+  return `${text.slice(0, from)}…${text.slice(to)}`;
+}
+
 export const json = (value, length = 120) => cut(JSON.stringify(value) ?? '', length);
 
 /** The local time, as in `2026-01-31 18:05:09`. */

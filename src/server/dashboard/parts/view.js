@@ -3,7 +3,7 @@
 import htm from '../vendor/htm.js';
 import { h } from '../vendor/preact.js';
 import { link } from '../route.js';
-import { cut, words } from './text.js';
+import { words } from './text.js';
 
 export const html = htm.bind(h);
 
@@ -20,7 +20,7 @@ export function badge(state, tone = Object.keys(TONES).find((key) => TONES[key].
 }
 
 export function documentLink(name, text = name) {
-  return html`<a href=${link('document', { name })} title=${name}>${cut(text, 36)}</a>`;
+  return html`<a class="name" href=${link('document', { name })} title=${name}>${text}</a>`;
 }
 
 export const code = (text) => html`<code>${text}</code>`;
@@ -28,7 +28,9 @@ export const empty = (text) => html`<p class="empty">${text}</p>`;
 
 /** A backtick between the quotes of a command belongs to a name, and does not end the command. */
 const COMMAND = /`(folkmoot (?:'[^']*'|"(?:\\.|[^"\\])*"|[^`'"])*)`/;
-const withCode = (text) => text.split('`').map((part, index) => (index % 2 ? code(part) : part));
+/** Only backticks around whole words mark a name. Any other backtick is a part of a name or a value. */
+const NAME = /(?<=^|[\s(])`(.+?)`(?=$|[\s.,:;)])/s;
+const withCode = (text) => text.split(NAME).map((part, index) => (index % 2 ? code(part) : part));
 
 /** Shows a text of the node. The parts between backticks are commands or names. */
 export const prose = (text) => text.split(COMMAND).flatMap((part, index) => (index % 2 ? code(part) : withCode(part)));
