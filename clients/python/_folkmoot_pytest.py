@@ -16,7 +16,7 @@ _CLUSTER = pytest.StashKey["Cluster"]()
 
 
 def pytest_configure(config: "pytest.Config") -> None:
-    config.addinivalue_line("markers", "folkmoot(nodes=3): the number of nodes of the fixture `cluster`")
+    config.addinivalue_line("markers", "folkmoot(nodes=3, settings={}): the nodes of the fixture `cluster`")
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -28,7 +28,7 @@ def pytest_runtest_makereport(item: "pytest.Item") -> Generator[None, Any, None]
 
 @pytest.fixture
 def cluster(request: "pytest.FixtureRequest", tmp_path_factory: "pytest.TempPathFactory") -> "Iterator[Cluster]":
-    """A new Folkmoot cluster of three nodes, with a quorum. `@pytest.mark.folkmoot(nodes=5)` changes the number."""
+    """A new Folkmoot cluster of three nodes, with a quorum. `@pytest.mark.folkmoot` passes arguments to it."""
     from folkmoot.testing import Cluster
 
     mark = request.node.get_closest_marker("folkmoot")

@@ -17,6 +17,7 @@ use folkmoot_node::runtime::huge_pages;
 use folkmoot_node::runtime::startup::Ready;
 use folkmoot_system::process::Process as Usage;
 use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::local::on_off;
 use folkmoot_terminal::signals::{Signals, stopped};
 use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
@@ -55,6 +56,33 @@ pub struct Plan {
     pub node_flags: Vec<(usize, String)>,
     /// The namespace of each node. The list is empty if all nodes run on loopback.
     pub seats: Vec<HostNetwork>,
+    /// The node that creates the cluster.
+    pub founder: usize,
+    pub guests: Guests,
+}
+
+/// Whether the nodes of other programs take part in the faults.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Guests {
+    /// No other program brings a node.
+    #[default]
+    None,
+    /// A fault can name a guest.
+    ByName,
+    /// A guest stands for the node through which it came: it has the same cuts and delays, and its work is recorded.
+    AsTheirHosts,
+}
+
+impl Plan {
+    /// False if the node's own flags keep it from becoming a voter.
+    pub fn may_vote(&self, node: usize) -> bool {
+        let abstains = |flag: &str| flag.strip_prefix("--vote=").is_some_and(|value| on_off(value) == Ok(false));
+        !self.flags_of(node).any(|flag| flag == "--ephemeral" || abstains(flag))
+    }
+
+    fn flags_of(&self, node: usize) -> impl Iterator<Item = &str> {
+        self.node_flags.iter().filter(move |(index, _)| *index == node).map(|(_, flag)| flag.as_str())
+    }
 }
 
 /// A network namespace and the address that a node has in it.
@@ -144,12 +172,16 @@ const VOTERS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Waits until the cluster has chosen all its voters, and every node knows them. With fewer voters, the smaller side of
 /// a partition could have a quorum.
 pub async fn wait_for_voters(clients: &[Client]) -> Result<(), Error> {
-    wait_for_voters_with(clients, |voters, expected| voters == expected).await
+    wait_for_voters_with(clients, clients.len(), |voters, expected| voters == expected).await
 }
 
-/// `is_enough` gets the number of voters, and the number that so many nodes choose.
-pub(crate) async fn wait_for_voters_with(clients: &[Client], is_enough: fn(usize, usize) -> bool) -> Result<(), Error> {
-    let nodes = clients.len().min(VOTERS_MAX);
+/// `is_enough` gets the number of voters, and the number that `eligible` nodes choose.
+pub(crate) async fn wait_for_voters_with(
+    clients: &[Client],
+    eligible: usize,
+    is_enough: fn(usize, usize) -> bool,
+) -> Result<(), Error> {
+    let nodes = eligible.min(VOTERS_MAX);
     let expected = nodes.saturating_sub(usize::from(nodes.is_multiple_of(2)));
     until(&format!("{expected} voters that all nodes know"), VOTERS_TIMEOUT, async || {
         let known = join_all(clients.iter().map(|client| client.members().voters())).await;
@@ -297,11 +329,14 @@ fn arguments(plan: &Plan, index: usize, launch: &Launch) -> Result<Vec<String>, 
         format!("--name={name}"),
         format!("--api={address}:{api}"),
         format!("--listen=/ip4/{address}/tcp/{peers}"),
-        format!("--host-report={}", if plan.host_report { "on" } else { "off" }),
     ]);
-    arguments.extend(plan.store.iter().map(|store| format!("--store={store}")));
+    let host_report = Some(if plan.host_report { "on" } else { "off" });
+    for (flag, default) in [("--host-report=", host_report), ("--store=", plan.store.as_deref())] {
+        let has_own = plan.flags_of(index).any(|own| own.starts_with(flag));
+        arguments.extend(default.filter(|_| !has_own).map(|value| format!("{flag}{value}")));
+    }
     arguments.extend(plan.flags.iter().cloned());
-    arguments.extend(plan.node_flags.iter().filter(|(node, _)| *node == index).map(|(_, flag)| flag.clone()));
+    arguments.extend(plan.flags_of(index).map(String::from));
     arguments.extend(launch.join.iter().map(|join| format!("--join={join}")));
     arguments.extend(plan.chaos.then(|| String::from("--chaos")));
     // Clients are outside of the namespace, so the API cannot listen on loopback. Only this machine reaches its

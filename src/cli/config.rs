@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 
 use folkmoot_contract::has_secret;
 use folkmoot_core::document::toml::check_toml;
+use folkmoot_lab::cluster::SettingFlag;
 use folkmoot_node::store::location::{self, Base, unwrapped};
 use folkmoot_node::store::permissions;
 use folkmoot_node::{JoinSetting, LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
 use folkmoot_system::files::{HANDWRITTEN_BYTES_MAX, read_text};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default, named_config, variable};
+use folkmoot_terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default, named_config, on_off, variable};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -175,6 +176,24 @@ pub fn defaults(host_name: &str, data_dir: &Path) -> Layer {
         (key, Given { texts, origin: String::from("default"), base: Base::WorkingDir })
     };
     SETTINGS.iter().map(given).collect()
+}
+
+/// Checks a setting that `folkmoot cluster --set` gives to a node.
+pub fn flag_of_setting(key: &str, value: &str) -> Result<SettingFlag, Error> {
+    let Some(setting) = SETTINGS.iter().find(|setting| setting.key == key) else {
+        let meant = keys().find(|known| strsim::damerau_levenshtein(key, known) == 1);
+        let advice = meant.map_or_else(known_keys, |meant| format!("did you mean `{meant}`?"));
+        return Err(Error::Usage(format!("there is no setting `{}`; {advice}", key.escape_debug())));
+    };
+    let given = Given { texts: vec![value.to_owned()], origin: String::from("bad setting"), base: Base::WorkingDir };
+    let flags = Layer::from([(setting.key, given)]);
+    resolve(defaults("node", Path::new("/node")), Layer::new(), Layer::new(), flags)?;
+    let name = format!("--{}", key.replace('_', "-"));
+    let flag = match setting.shape {
+        Shape::Switch => (on_off(unwrapped(value)) == Ok(true)).then_some(name),
+        Shape::Single | Shape::List => Some(format!("{name}={}", unwrapped(value))),
+    };
+    Ok(SettingFlag { flag, is_list: setting.shape == Shape::List })
 }
 
 /// Reads the `FOLKMOOT_*` variables. Commas separate the items of a list. An empty variable counts as not set.

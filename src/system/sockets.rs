@@ -61,6 +61,11 @@ impl SocketName {
         &self.0
     }
 
+    /// The address at which another process may listen under this name.
+    pub fn address_of(name: &str) -> Option<PathBuf> {
+        if IS_PORTABLE { names_of_files(NAMES_DIR, name).ok()?.remove(name) } else { Some(format!("\0{name}").into()) }
+    }
+
     /// The names that begin with `prefix`, each with its address.
     pub fn find(prefix: &str) -> io::Result<BTreeMap<String, PathBuf>> {
         let list = if IS_PORTABLE { NAMES_DIR } else { "/proc/net/unix" };

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from conftest import until
 
+import folkmoot
 from folkmoot import Unavailable
 from folkmoot.testing import Cluster, ClusterError
 
@@ -219,3 +220,46 @@ def test_other_projects_load_nothing_and_the_package_needs_no_pytest(tmp_path: P
     subprocess.run([*PYTEST, "-W", "error"], cwd=tmp_path, env=VARIABLES, check=True)
     code = "import sys, folkmoot.testing; assert 'pytest' not in sys.modules"
     subprocess.run([sys.executable, "-B", "-c", code], env=VARIABLES, check=True)
+
+
+@pytest.mark.folkmoot(nodes={"laptop": {}, "server": {"vote": True}}, settings={"vote": False, "region": "home"})
+def test_a_program_brings_its_own_node_into_a_team(cluster: Cluster, tmp_path: Path) -> None:
+    laptop, server = cluster.nodes
+    assert laptop.request("GET", "/v1/voters")["voters"] == [server.id]
+    assert {it["region"] for it in server.request("GET", "/v1/cluster")["members"]} == {"home"}
+    with folkmoot.start(tmp_path / "ada", laptop.invite(), name="ada") as ada:
+        with cluster.partition(laptop, server):
+            server.put("apps/db", {"host": "ash"})
+            laptop.put("apps/mail", {"host": "oak"})
+            until(lambda: ada.get("apps/mail"))
+            assert ada.get("apps/db") is None
+        with cluster.partition(ada):
+            server.put("apps/web", {"host": "ash"})
+            time.sleep(0.002)
+            ada.put("apps/web", {"host": "oak"})
+        with pytest.raises(ClusterError, match="the node of another program"):
+            cluster.kill(ada)
+        assert failure(cluster)[3:] == [
+            "The writes:",
+            'T server apps/web "ash"',
+            'T ada apps/web "oak"',
+            "What separated them:",
+            "T to T the network is cut: ada | laptop, server",
+        ]
+        assert ada.get("apps/db")
+
+
+@pytest.mark.parametrize(
+    ("nodes", "advice"),
+    [
+        ({"a": {"vot": False}}, "did you mean `vote`"),
+        ({"a": {"vote": False}}, "no node may vote"),
+        ({"a": {"name": "b"}}, "the keys of `nodes`"),
+        ({"a,b": {}}, "cannot name a node"),
+        ({"a b": {}}, "cannot name a node"),
+        ({}, "name at least one"),
+    ],
+)
+def test_bad_names_and_settings_are_refused_with_advice(nodes: dict, advice: str) -> None:
+    with pytest.raises(ClusterError, match=advice):
+        Cluster(nodes)

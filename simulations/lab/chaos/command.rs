@@ -25,7 +25,8 @@ use crate::source::{Source, list_built_in};
 /// Test your program on real nodes, with faults
 ///
 /// Starts a cluster, and runs COMMAND once for each node. It gets the address of its node in $FOLKMOOT_API, and the name
-/// in $FOLKMOOT_NODE. The time of the scenario begins when each copy has sent a request. After the faults, the nodes
+/// in $FOLKMOOT_NODE. If it brings its own node, that one joins $FOLKMOOT_JOIN, and then shares the cuts of its copy's
+/// node. The time of the scenario begins when each copy has sent a request or has joined. After the faults, the nodes
 /// settle. The exit code is 9 if the command fails, if a rule of a schema, an invariant or an expectation is broken, or
 /// if nothing was written during the faults. Writes that lose against concurrent ones fail no run, but are counted.
 ///

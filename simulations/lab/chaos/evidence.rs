@@ -11,7 +11,7 @@ use folkmoot_sim::story::{Origin, Outage, Story, Written};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 
-use crate::driver::{Driver, NodeInfo};
+use crate::driver::Driver;
 
 /// A story uses the history of this many documents, and this many versions of each.
 const DOCUMENTS_MAX: usize = 64;
@@ -58,7 +58,7 @@ impl Evidence {
     /// Asks the nodes for the documents and their writes. What they cannot tell is left out. `began` is the start of
     /// the run.
     pub async fn story(mut self, driver: &Driver, began: Time, outages: &[Outage]) -> Story {
-        let mut writes = self.siblings(&driver.nodes(), began);
+        let mut writes = self.siblings(driver, began);
         let has_siblings = !writes.is_empty();
         let running = driver.running();
         let asked = running.iter().find(|node| Some(node.index) == self.node).or(running.first());
@@ -86,12 +86,12 @@ impl Evidence {
     }
 
     /// The concurrent values of a conflict. No node had the value of another when it wrote its own.
-    fn siblings(&self, nodes: &[NodeInfo], began: Time) -> Vec<Written> {
+    fn siblings(&self, driver: &Driver, began: Time) -> Vec<Written> {
         let Some(conflict) = self.conflict.as_ref().filter(|conflict| conflict.rule.is_none()) else {
             return Vec::new();
         };
         let siblings = conflict.siblings.iter().filter_map(|sibling| {
-            let node = nodes.iter().find(|node| sibling.replica.starts_with(&node.ready.node))?.index;
+            let node = driver.host_of(sibling.replica.split('/').next()?)?;
             let change = match &conflict.field {
                 Some(field) => format!("set {}", json!({ field: sibling.value })),
                 None => format!("set {}", sibling.value),
@@ -117,7 +117,7 @@ pub async fn all_writes(driver: &Driver, began: Time) -> Result<Vec<Written>, St
         for change in page.items {
             let at_us = change.at.0.ms().saturating_sub(began.0.ms()) * 1_000;
             let write = |node| Written { at_us, node, document: change.diff.document.clone(), ..Written::default() };
-            writes.extend(change.by.iter().filter_map(|name| driver.index_of(name).ok()).map(write));
+            writes.extend(change.by.iter().filter_map(|name| driver.host_of(name)).map(write));
         }
         let Some(next) = page.next else { break };
         query["after"] = next.into();
@@ -151,7 +151,7 @@ fn written(document: &str, version: &DocumentVersion, driver: &Driver, began: Ti
         }
         (None, None) => "writes, but readers see no change".to_owned(),
     };
-    let nodes = version.by.iter().filter_map(|name| driver.index_of(name).ok());
+    let nodes = version.by.iter().filter_map(|name| driver.host_of(name));
     let write = |node| Written {
         at_us: at_ms * 1_000,
         node,

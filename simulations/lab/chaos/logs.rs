@@ -3,6 +3,7 @@
 use std::fs;
 
 use folkmoot_contract::Time;
+use folkmoot_core::clock::HybridTime;
 use folkmoot_fleet::leases::LeaseLogRecord;
 use folkmoot_sim::leases::Leases;
 
@@ -38,6 +39,8 @@ pub fn leases(driver: &Driver, began: Time) -> Leases {
             Some((time, node, news))
         }));
     }
+    let of_guests = driver.guest_work().leases.into_iter();
+    all.extend(of_guests.map(|(at_ms, host, news)| (Time(HybridTime::from_ms(at_ms)), host, news)));
     all.sort_by_key(|(time, ..)| time.0);
     for (time, node, news) in all {
         leases.note(time.0.ms().saturating_sub(began.0.ms()) * 1_000, node, news);

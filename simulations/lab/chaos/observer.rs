@@ -25,6 +25,8 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// These requests change nothing, although their method is not GET.
 const QUESTIONS: [&str; 7] =
     ["/v1/results", "/v1/chaos/", "/v1/nearest/", "/similar", "/lookup", "/v1/policies/", "/v1/advisor/"];
+/// The lab sends these requests itself while it waits for the commands.
+const OF_THE_LAB: [&str; 2] = ["route=\"/metrics\"", "route=\"/v1/chaos/"];
 
 #[derive(Debug)]
 pub struct Observer<'a> {
@@ -117,14 +119,23 @@ impl<'a> Observer<'a> {
     pub async fn count_writes(&self) -> u64 {
         let nodes = self.stage.driver.running();
         join_all(nodes.iter().map(|node| timeout(ANSWER_TIMEOUT, self.read_counters(node)))).await;
-        self.observations.lock().writes.values().sum()
+        let of_nodes: u64 = self.observations.lock().writes.values().sum();
+        of_nodes + self.stage.driver.guest_work().writes
+    }
+
+    /// The nodes through which a command's own node has joined, and has got the data of the cluster.
+    pub async fn hosts_of_joined_guests(&self) -> BTreeSet<usize> {
+        let driver = &self.stage.driver;
+        let guests = driver.guest_views().await.into_iter();
+        let joined = guests.filter(|(_, view)| view.as_ref().is_some_and(|it| it.has_cluster() && !it.lacks_data));
+        joined.map(|(guest, _)| driver.links().host_of(guest.index)).collect()
     }
 
     /// Rises with each request of a client to this node, also while the request still waits. `None` without an answer.
     pub async fn count_requests(&self, node: &NodeInfo) -> Option<u64> {
         let answer = timeout(ANSWER_TIMEOUT, node.client.get("/metrics")).await.ok()?.ok()?;
         let page = String::from_utf8_lossy(&answer.body);
-        let lines = page.lines().filter(|line| !line.contains("route=\"/metrics\""));
+        let lines = page.lines().filter(|line| !OF_THE_LAB.iter().any(|route| line.contains(route)));
         let answered: u64 = lines.filter_map(|line| sum_of(line, "folkmoot_http_requests_total")).sum();
         Some(answered + logs::count_waits(&self.stage.driver, node.index) as u64)
     }

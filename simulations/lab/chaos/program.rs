@@ -30,11 +30,12 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::chaos::timeline::{entry, progress};
 use crate::chaos::verdict::Verdict;
+use crate::driver::NodeInfo;
 
 /// The variable that gives the command the name of its node.
 pub const NODE_VARIABLE: &str = "FOLKMOOT_NODE";
 /// These variables belong to the user's real cluster. A test must not reach that cluster.
-const CREDENTIALS: [&str; 3] = ["FOLKMOOT_CONNECT", "FOLKMOOT_TOKEN", "FOLKMOOT_CA_FILE"];
+const CREDENTIALS: [&str; 4] = ["FOLKMOOT_CONNECT", "FOLKMOOT_TOKEN", "FOLKMOOT_CA_FILE", "FOLKMOOT_JOIN_FILE"];
 /// The time that a script gets to end, without `--wait`.
 const WAIT_DEFAULT: Duration = Duration::from_secs(30);
 /// A copy must end within this time after SIGTERM.
@@ -84,9 +85,11 @@ impl Program {
     }
 
     /// Starts the copy of a node. Returns the process of its guard.
-    pub async fn start(&mut self, node: usize, api: &str) -> Result<Child, Error> {
+    pub async fn start(&mut self, info: &NodeInfo) -> Result<Child, Error> {
+        let node = info.index;
+        let api = info.client.api();
         let failed = |error| Error::Failed(format!("cannot start the command: {error}"));
-        let (process, mut guard, printed) = start_guard(node, api).map_err(failed)?;
+        let (process, mut guard, printed) = start_guard(node, api, &info.join_address()).map_err(failed)?;
         guard.send(&Assignment { command: self.words.clone(), vm: None }).await;
         let (orders, received) = mpsc::channel(1);
         let (ends, ended) = watch::channel(None);
@@ -231,7 +234,7 @@ fn in_words(ending: &Ending) -> String {
 }
 
 /// Returns the guard, the channel to it, and the pipe with the stdout and the stderr of the command.
-fn start_guard(node: usize, api: &str) -> io::Result<(Child, Channel, pipe::Receiver)> {
+fn start_guard(node: usize, api: &str, join: &str) -> io::Result<(Child, Channel, pipe::Receiver)> {
     let (reader, writer) = io::pipe()?;
     let (mut command, channel) = guard::command(File::open("/dev/null")?.into(), None, GRACE)?;
     for variable in CREDENTIALS {
@@ -239,6 +242,7 @@ fn start_guard(node: usize, api: &str) -> io::Result<(Child, Channel, pipe::Rece
     }
     // Python would keep its output until the end, and lose it at SIGTERM.
     command.env("FOLKMOOT_API", api).env(NODE_VARIABLE, node_name(node)).env("PYTHONUNBUFFERED", "1");
+    command.env("FOLKMOOT_JOIN", join);
     command.process_group(0).stdout(writer.try_clone()?).stderr(writer);
     let process = huge_pages::with_original_setting(|| command.spawn())?;
     Ok((process, channel, pipe::Receiver::from_owned_fd(reader.into())?))

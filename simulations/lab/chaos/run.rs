@@ -128,7 +128,10 @@ pub async fn run(plan: &Plan, options: &Options<'_>) -> Result<ChaosReport, Erro
         start,
         began: Time(HybridTime::from_ms(now_ms)),
     };
-    let report = run.play(contest).await?;
+    let report = tokio::select! {
+        report = run.play(contest) => report?,
+        never = stage.driver.receive_guests() => match never {},
+    };
     drop(run);
     stage.close().await?;
     Ok(report)
@@ -242,8 +245,10 @@ impl<'a> Director<'a> {
         }
         while !awaited.is_empty() && run.start.elapsed() < START_TIME {
             sleep(LOOK).await;
+            let hosts = run.observer.hosts_of_joined_guests().await;
             for (before, node) in std::mem::take(&mut awaited) {
-                if self.program.runs_at(node.index) && run.observer.count_requests(&node).await <= Some(before) {
+                let is_starting = self.program.runs_at(node.index) && !hosts.contains(&node.index);
+                if is_starting && run.observer.count_requests(&node).await <= Some(before) {
                     awaited.push((before, node));
                 }
             }
@@ -251,7 +256,10 @@ impl<'a> Director<'a> {
         self.missed.extend(awaited.iter().map(|(_, node)| {
             let node = node_name(node.index);
             let seconds = START_TIME.as_secs();
-            format!("the command of {node} sent no request to $FOLKMOOT_API within {seconds} s, so it was not tested")
+            format!(
+                "the command of {node} sent no request to $FOLKMOOT_API within {seconds} s, and joined no node through \
+                 $FOLKMOOT_JOIN, so it was not tested"
+            )
         }));
         self.lag = run.start.elapsed();
         run.say("the time of the scenario begins");
@@ -358,7 +366,7 @@ impl<'a> Director<'a> {
             return Ok(());
         }
         self.run.moments.send_modify(|moments| moments.command_ended = None);
-        self.run.options.guards.add(self.program.start(node, self.run.stage.client(node)?.api()).await?);
+        self.run.options.guards.add(self.program.start(&self.run.stage.driver.node(node)?).await?);
         Ok(())
     }
 
@@ -463,7 +471,9 @@ impl<'a> Director<'a> {
         }
         let advice = match run.options.command.is_empty() {
             true => "Change `from`, `until` or `rate` of the workload",
-            false => "The command must keep writing to $FOLKMOOT_API. If it only reads, add a [workload]",
+            false => {
+                "The command must keep writing to $FOLKMOOT_API or its own node. If it only reads, add a [workload]"
+            }
         };
         let wrong = (count == 0).then(|| format!("no node accepted a write {when}, so nothing was tested. {advice}"));
         Verdict::new(name, count as usize, Vec::from_iter(wrong))

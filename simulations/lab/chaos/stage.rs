@@ -48,6 +48,7 @@ impl Stage {
             store: Some(store.to_owned()),
             flags: vec![logs::flag()],
             node_flags: node_flags(scenario),
+            guests: processes::Guests::AsTheirHosts,
             ..processes::Plan::default()
         };
         let mut rng = Rng::of(plan.seed, "delays");

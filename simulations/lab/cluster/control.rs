@@ -24,7 +24,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use super::request::ControlRequest;
+use super::request::{ControlRequest, Reply};
 use crate::driver::Driver;
 
 const LINE_BYTES_MAX: u64 = 64 << 10;
@@ -46,7 +46,7 @@ enum Question {
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Answer {
-    Done(String),
+    Done(Reply),
     Address(Address),
     Usage(String),
     Failed(String),
@@ -104,13 +104,13 @@ impl Control {
 
     async fn answer(&self, mut stream: UnixStream, driver: &Driver) {
         let answer = match timeout(LINE_TIMEOUT, read(&mut stream)).await {
-            Ok(Ok(Question::Dir)) => Answer::Done(self.dir.display().to_string()),
+            Ok(Ok(Question::Dir)) => Answer::Done(self.dir.display().to_string().into()),
             Ok(Ok(Question::Address)) => Answer::Address(Address {
                 dir: self.dir.display().to_string(),
                 api: driver.running().into_iter().next().map(|node| node.ready.api),
             }),
             Ok(Ok(Question::Request(request))) => match request.carry_out(driver).await {
-                Ok(line) => Answer::Done(line),
+                Ok(reply) => Answer::Done(reply),
                 Err(Error::Usage(text)) => Answer::Usage(text),
                 Err(Error::TimedOut(text)) => Answer::TimedOut(text),
                 Err(error) => Answer::Failed(error.to_string()),
@@ -122,8 +122,8 @@ impl Control {
     }
 }
 
-/// Sends a request to the cluster in `dir`, or to the only one. Returns the line for the user.
-pub(super) async fn send(dir: Option<&Path>, request: &ControlRequest) -> Result<String, Error> {
+/// Sends a request to the cluster in `dir`, or to the only one.
+pub(super) async fn send(dir: Option<&Path>, request: &ControlRequest) -> Result<Reply, Error> {
     let mut cluster = choose(dir).await?;
     let limit = match request {
         ControlRequest::Settle { within } => ANSWER_TIMEOUT + Duration::from_millis(within.0),
@@ -131,7 +131,7 @@ pub(super) async fn send(dir: Option<&Path>, request: &ControlRequest) -> Result
     };
     let advice = "Look at the terminal of `folkmoot cluster`";
     match timeout(limit, cluster.ask(&Question::Request(request.clone()))).await {
-        Ok(Ok(Answer::Done(line))) => Ok(line),
+        Ok(Ok(Answer::Done(reply))) => Ok(reply),
         Ok(Ok(Answer::Usage(text))) => Err(Error::Usage(text)),
         Ok(Ok(Answer::Failed(text))) => Err(Error::Failed(text)),
         Ok(Ok(Answer::TimedOut(text))) => Err(Error::TimedOut(text)),
@@ -179,7 +179,7 @@ async fn choose(dir: Option<&Path>) -> Result<Running, Error> {
 async fn list(clusters: Vec<Running>) -> String {
     let line = |mut cluster: Running| async move {
         match timeout(LINE_TIMEOUT, cluster.ask(&Question::Dir)).await {
-            Ok(Ok(Answer::Done(dir))) => format!("\n--dir {dir}"),
+            Ok(Ok(Answer::Done(dir))) => format!("\n--dir {}", dir.message),
             _ => String::from("\n(a cluster that does not answer yet)"),
         }
     };

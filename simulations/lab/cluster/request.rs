@@ -1,13 +1,14 @@
 //! The subcommands of `folkmoot cluster`. The running cluster carries them out, and answers with one line.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use folkmoot_core::clock::Millis;
 use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::word;
 use serde::{Deserialize, Serialize};
 
+use super::cut;
 use crate::driver::{Driver, Fault, NodeInfo, NodeState};
 
 #[derive(Debug, Clone, Subcommand, Serialize, Deserialize)]
@@ -17,6 +18,9 @@ pub(super) enum ControlRequest {
     ///
     /// With several groups, a node that is in no group keeps all its links, and passes writes on. Cuts add up. They
     /// hold until `heal`, also for a node that starts again.
+    ///
+    /// You can also name the node of another program. If several groups leave it out, or if it joins later, it is on
+    /// the side of the node through which it joined.
     #[command(after_long_help = "\
 Examples:
   folkmoot cluster cut node-3
@@ -64,6 +68,33 @@ Examples:
         #[arg(long = "wait", value_name = "DURATION", default_value = "30s")]
         within: Millis,
     },
+    /// Print the address with which your program's own node joins
+    ///
+    /// Give it to `folkmoot run --join`, to FOLKMOOT_JOIN, or to `join` in Python or Rust. You can then cut or slow that
+    /// node by its name.
+    Invite {
+        /// The node through which it joins [default: the first one that runs]
+        node: Option<String>,
+    },
+}
+
+/// What the running cluster answers.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Reply {
+    /// The line for the user.
+    pub message: String,
+    /// After a cut, the names of all members on each of its sides.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<Vec<String>>,
+    /// After a cut, the members that are on no side, and so pass writes on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bridges: Vec<String>,
+}
+
+impl From<String> for Reply {
+    fn from(message: String) -> Self {
+        Self { message, ..Self::default() }
+    }
 }
 
 impl ControlRequest {
@@ -76,80 +107,65 @@ impl ControlRequest {
             Self::Pause { .. } => "pause",
             Self::Slow { .. } => "slow",
             Self::Settle { .. } => "settle",
+            Self::Invite { .. } => "invite",
         }
     }
 
-    /// Returns the line for the user.
-    pub async fn carry_out(&self, driver: &Driver) -> Result<String, Error> {
-        let find = |name: &str| driver.node(driver.index_of(name)?);
+    pub async fn carry_out(&self, driver: &Driver) -> Result<Reply, Error> {
+        let find = |name: &str| own_node(driver, name);
         let (fault, line) = match self {
-            Self::Cut { groups, one_way, undo } => match cut(driver, groups, *one_way)? {
-                (Fault::Cut(pairs), _) if *undo => mend(driver, pairs)?,
-                cut => cut,
-            },
+            Self::Cut { groups, one_way, undo: false } => return cut::begin(driver, groups, *one_way).await,
+            Self::Cut { groups, one_way, undo: true } => return cut::undo(driver, groups, *one_way).await,
             Self::Heal => heal(driver),
-            Self::Kill { node } => (Fault::Kill(alive(find(node)?)?), format!("killed {node}")),
+            Self::Kill { node } => (Fault::Kill(alive(find(node)?)?.index), format!("killed {node}")),
             Self::Start { node } => start(&find(node)?),
-            Self::Pause { node } => (Fault::Pause(alive(find(node)?)?), format!("paused {node}")),
-            Self::Slow { node, delay } => {
-                let fault = Fault::Slow(find(node)?.index, Duration::from_millis(delay.0));
-                (fault, format!("each message to and from {node} is delayed by {delay}"))
-            }
-            Self::Settle { within } => return settle(driver, *within).await,
+            Self::Pause { node } => (Fault::Pause(alive(find(node)?)?.index), format!("paused {node}")),
+            Self::Slow { node, delay } => return slow(driver, node, *delay).await.map(Reply::from),
+            Self::Settle { within } => return settle(driver, *within).await.map(Reply::from),
+            Self::Invite { node } => return invite(driver, node.as_deref()).map(Reply::from),
         };
         driver.apply(&fault).await?;
-        Ok(line)
+        Ok(line.into())
     }
 }
 
-/// The index of a node that has a process.
-fn alive(NodeInfo { index, name, pid, .. }: NodeInfo) -> Result<usize, Error> {
-    let down = || Error::Failed(format!("{name} does not run. `folkmoot cluster start {name}` starts it"));
-    pid.map(|_| index).ok_or_else(down)
+/// A node whose process belongs to the cluster.
+fn own_node(driver: &Driver, name: &str) -> Result<NodeInfo, Error> {
+    let index = cut::members_named(&driver.names(), name)?[0];
+    if index >= driver.plan().names.len() {
+        let own = driver.plan().names.join(", ");
+        return Err(Error::Usage(format!(
+            "{} is the node of another program, so the cluster can only cut it or slow it. Stop and start it through \
+             that program, or choose one of {own}",
+            word(name)
+        )));
+    }
+    driver.node(index)
 }
 
-fn cut(driver: &Driver, typed: &[String], one_way: bool) -> Result<(Fault, String), Error> {
-    let names = &driver.plan().names;
-    let group = |text: &String| text.split(',').map(|name| driver.index_of(name)).collect();
-    let mut groups: Vec<Vec<usize>> = typed.iter().map(group).collect::<Result<_, Error>>()?;
-    let mut named = BTreeSet::new();
-    if let Some(twice) = groups.iter().flatten().find(|node| !named.insert(**node)) {
-        return Err(Error::Usage(format!("{} is named twice: put each node into one group", names[*twice])));
+/// Fails unless the node has a process.
+fn alive(node: NodeInfo) -> Result<NodeInfo, Error> {
+    let name = &node.name;
+    if node.pid.is_none() {
+        return Err(Error::Failed(format!("{name} does not run. `folkmoot cluster start {name}` starts it")));
     }
-    let mut others: Vec<usize> = (0..names.len()).filter(|node| !named.contains(node)).collect();
-    if groups.len() == 1 {
-        groups.push(std::mem::take(&mut others));
+    Ok(node)
+}
+
+async fn slow(driver: &Driver, name: &str, delay: Millis) -> Result<String, Error> {
+    for member in cut::members_named(&driver.names(), name)? {
+        driver.apply(&Fault::Slow(member, Duration::from_millis(delay.0))).await?;
     }
-    let list = |nodes: &Vec<usize>| Vec::from_iter(nodes.iter().map(|node| names[*node].as_str())).join(",");
-    let (fault, mut line) = match (&groups[..], one_way) {
-        ([_, rest], _) if rest.is_empty() => {
-            let advice = "name fewer nodes, or put a space between the groups";
-            return Err(Error::Usage(format!("this group has all nodes, so there is nothing to cut: {advice}")));
-        }
-        ([from, to], true) => {
-            (Fault::one_way(from, to), format!("cut the messages from {} to {}", list(from), list(to)))
-        }
-        (_, true) => {
-            return Err(Error::Usage(String::from("--one-way takes two groups: the senders and the receivers")));
-        }
-        (_, false) => {
-            (Fault::partition(&groups), format!("cut {}", Vec::from_iter(groups.iter().map(list)).join(" from ")))
-        }
+    Ok(format!("each message to and from {name} is delayed by {delay}"))
+}
+
+fn invite(driver: &Driver, name: Option<&str>) -> Result<String, Error> {
+    let node = match (name, driver.running().into_iter().next()) {
+        (Some(name), _) => own_node(driver, name)?,
+        (None, Some(running)) => running,
+        (None, None) => driver.node(0)?,
     };
-    if !others.is_empty() {
-        line += &format!("; writes can still pass through {}", list(&others));
-    }
-    Ok((fault, line))
-}
-
-fn mend(driver: &Driver, pairs: Vec<(usize, usize)>) -> Result<(Fault, String), Error> {
-    let links = driver.links();
-    let names = &driver.plan().names;
-    if let Some((from, to)) = pairs.iter().find(|(from, to)| !links.is_cut(*from, *to)) {
-        let advice = "give the groups of an earlier cut, or end all faults with `folkmoot cluster heal`";
-        return Err(Error::Failed(format!("{} is not cut from {}: {advice}", names[*from], names[*to])));
-    }
-    Ok((Fault::Mend(pairs), String::from("ended this cut")))
+    Ok(alive(node)?.join_address())
 }
 
 fn heal(driver: &Driver) -> (Fault, String) {

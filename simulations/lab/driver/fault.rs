@@ -1,10 +1,10 @@
-//! The faults, and what they mean for each link.
+//! The faults.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::time::Duration;
 
-use folkmoot_contract::{Block, DELAY_MS_MAX};
+use folkmoot_contract::DELAY_MS_MAX;
 use folkmoot_terminal::exit::Error;
 
 use crate::processes::HostNetwork;
@@ -38,20 +38,31 @@ pub enum Fault {
 impl Fault {
     /// Cuts each group from the other groups. A node that is in no group keeps all its links.
     pub fn partition<G: AsRef<[usize]>>(groups: &[G]) -> Self {
-        let members =
-            groups.iter().enumerate().flat_map(|(group, nodes)| nodes.as_ref().iter().map(move |n| (group, *n)));
-        let members: Vec<(usize, usize)> = members.collect();
-        let pairs = members.iter().flat_map(|from| members.iter().map(move |to| (from, to)));
-        Self::Cut(pairs.filter(|(from, to)| from.0 != to.0).map(|(from, to)| (from.1, to.1)).collect())
+        Self::Cut(Self::directions_between(groups))
     }
 
     /// Cuts only the direction from the nodes in `from` to the nodes in `to`.
     pub fn one_way(from: &[usize], to: &[usize]) -> Self {
-        Self::Cut(from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to))).collect())
+        Self::Cut(Self::directions(from, to))
     }
 
-    /// Refuses a fault that a cluster of `count` nodes cannot have.
-    pub(super) fn check(&self, count: usize) -> Result<(), Error> {
+    /// Each direction from a node of one group to a node of another.
+    pub fn directions_between<G: AsRef<[usize]>>(groups: &[G]) -> Vec<(usize, usize)> {
+        let members =
+            groups.iter().enumerate().flat_map(|(group, nodes)| nodes.as_ref().iter().map(move |n| (group, *n)));
+        let members: Vec<(usize, usize)> = members.collect();
+        let pairs = members.iter().flat_map(|from| members.iter().map(move |to| (from, to)));
+        pairs.filter(|(from, to)| from.0 != to.0).map(|(from, to)| (from.1, to.1)).collect()
+    }
+
+    /// Each direction from a node in `from` to a node in `to`.
+    pub fn directions(from: &[usize], to: &[usize]) -> Vec<(usize, usize)> {
+        from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to))).collect()
+    }
+
+    /// Refuses a fault that a cluster with so many nodes and guests cannot have. Only the links of a guest have faults.
+    pub(super) fn check(&self, nodes: usize, guests: usize) -> Result<(), Error> {
+        let count = if matches!(self, Self::Cut(_) | Self::Mend(_) | Self::Slow(..)) { nodes + guests } else { nodes };
         let highest = match self {
             Self::Slow(_, delay) if *delay > DELAY_MAX => {
                 return Err(Error::Usage(format!("a node can be slow by at most {} s", DELAY_MAX.as_secs())));
@@ -83,103 +94,4 @@ pub trait Packets: Debug + Send + Sync {
 
     /// True if no other host can dial this one. No node joins through it.
     fn is_behind_nat(&self, host: usize) -> bool;
-}
-
-/// The cuts and delays that hold now.
-#[derive(Debug, Clone, Default)]
-pub struct Links {
-    /// The number of cuts of each direction `(from, to)`.
-    cuts: BTreeMap<(usize, usize), usize>,
-    delays: BTreeMap<usize, Duration>,
-}
-
-impl Links {
-    pub fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.cuts.contains_key(&(from, to))
-    }
-
-    /// The directions `(from, to)` that are cut.
-    pub fn cuts(&self) -> BTreeSet<(usize, usize)> {
-        self.cuts.keys().copied().collect()
-    }
-
-    /// Zero unless the node is slow.
-    pub fn delay(&self, node: usize) -> Duration {
-        self.delays.get(&node).copied().unwrap_or_default()
-    }
-
-    pub(super) fn record(&mut self, fault: &Fault) {
-        match fault {
-            Fault::Cut(pairs) => {
-                pairs.iter().filter(|(from, to)| from != to).for_each(|pair| *self.cuts.entry(*pair).or_default() += 1);
-            }
-            Fault::Mend(pairs) => {
-                for pair in pairs {
-                    if let Some(count @ 2..) = self.cuts.remove(pair) {
-                        self.cuts.insert(*pair, count - 1);
-                    }
-                }
-            }
-            Fault::Slow(node, delay) => _ = self.delays.insert(*node, *delay),
-            Fault::Heal => *self = Self::default(),
-            _ => {}
-        }
-    }
-
-    pub(super) fn without_cuts(&self) -> Self {
-        Self { cuts: BTreeMap::new(), delays: self.delays.clone() }
-    }
-
-    /// The faults that the node `here` carries out. `ids` has the id of each node that has ever run.
-    pub(super) fn block(&self, here: usize, ids: &BTreeMap<usize, String>) -> Block {
-        let mut block = Block::default();
-        for (there, id) in ids.iter().filter(|(there, _)| **there != here) {
-            match (self.is_cut(*there, here), self.is_cut(here, *there)) {
-                (true, true) => block.peers.push(id.clone()),
-                (true, false) => block.muted.push(id.clone()),
-                (false, _) => {}
-            }
-            let delay = self.delay(here) + self.delay(*there);
-            block.delays_ms.extend((!delay.is_zero()).then(|| (id.clone(), delay.as_millis() as u64)));
-        }
-        block
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn blocks(faults: &[Fault]) -> serde_json::Value {
-        let mut links = Links::default();
-        let ids = ["a", "b", "c"].map(String::from).into_iter().enumerate().collect();
-        faults.iter().for_each(|fault| links.record(fault));
-        json!([0, 1, 2].map(|node| links.block(node, &ids)))
-    }
-
-    #[test]
-    fn a_partition_blocks_at_both_ends_and_one_direction_mutes_at_the_receiver() {
-        let parted = blocks(&[Fault::partition(&[vec![0], vec![1, 2]])]);
-        assert_eq!(parted, json!([{"peers": ["b", "c"]}, {"peers": ["a"]}, {"peers": ["a"]}]));
-        let one_way = blocks(&[Fault::one_way(&[0], &[1])]);
-        assert_eq!(one_way, json!([{"peers": []}, {"peers": [], "muted": ["a"]}, {"peers": []}]));
-    }
-
-    #[test]
-    fn a_direction_stays_cut_until_all_its_cuts_have_ended() {
-        let cut = || Fault::Cut(vec![(0, 1)]);
-        let mend = || Fault::Mend(vec![(0, 1)]);
-        assert_eq!(blocks(&[cut(), cut(), mend()]), blocks(&[cut()]));
-        assert_eq!(blocks(&[cut(), cut(), mend(), mend()]), blocks(&[]));
-        assert_eq!(blocks(&[cut(), cut(), Fault::Heal]), blocks(&[]));
-    }
-
-    #[test]
-    fn a_slow_node_delays_both_directions() {
-        let slow = blocks(&[Fault::Slow(0, Duration::from_millis(200)), Fault::Slow(1, Duration::from_millis(30))]);
-        let delays = [0, 1, 2].map(|node| &slow[node]["delays_ms"]);
-        assert_eq!(json!(delays), json!([{"b": 230, "c": 200}, {"a": 230, "c": 30}, {"a": 200, "b": 30}]));
-    }
 }

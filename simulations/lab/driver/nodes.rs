@@ -1,7 +1,8 @@
 //! Owns the node processes, and applies faults to them.
 //!
 //! The driver tells a running node the faults of its links through `/v1/chaos/block`. Before that, it writes them to a
-//! file. A node reads this file when it starts and when it resumes, so no message slips through a cut.
+//! file. A node reads this file when it starts and when it resumes, so no message slips through a cut. A guest has
+//! only the file.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use folkmoot_client::Client;
 use folkmoot_contract::{Block, ClockOffset};
 use folkmoot_node::Ready;
-use folkmoot_node::net::FAULTS_FILE_AGE_MAX;
+use folkmoot_node::net::{FAULTS_FILE_AGE_MAX, FaultsFileContent};
 use folkmoot_system::files::raise_open_limit;
 use folkmoot_system::sockets::BOUND_PORT_REFUSES;
 use folkmoot_terminal::exit::Error;
@@ -25,8 +26,10 @@ use serde_json::{Value, json};
 use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 
-use super::fault::{Fault, Links, Packets};
-use crate::processes::{Launch, POLL, Plan, Process, stop_nodes};
+use super::fault::{Fault, Packets};
+use super::guests::{Guest, Reception};
+use super::links::Links;
+use crate::processes::{Guests, Launch, POLL, Plan, Process, stop_nodes};
 
 /// A running node accepts a fault within this time, also on a busy machine.
 const FAULT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,15 +42,18 @@ const OPEN_FILES_MIN: u64 = 1_024;
 #[derive(Debug)]
 pub struct Driver {
     state: Mutex<State>,
-    turn: tokio::sync::Mutex<()>,
+    pub(super) turn: tokio::sync::Mutex<()>,
     plan: Plan,
     packets: Option<Arc<dyn Packets>>,
+    /// `None` if the plan expects no guests.
+    pub(super) reception: Option<Reception>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+pub(super) struct State {
     nodes: Vec<Node>,
-    links: Links,
+    pub guests: Vec<Guest>,
+    pub links: Links,
     ended: Vec<Ended>,
 }
 
@@ -89,6 +95,14 @@ pub struct NodeInfo {
     pub pid: Option<u32>,
 }
 
+impl NodeInfo {
+    /// The address through which another node joins. It names no id, because a node that loses its disk gets a new one.
+    pub fn join_address(&self) -> String {
+        let address = self.ready.listen.first().map_or("", String::as_str);
+        address.split_once("/p2p/").map_or(address, |(host, _)| host).to_owned()
+    }
+}
+
 /// A process that has ended by itself.
 #[derive(Debug, Clone)]
 pub struct Ended {
@@ -117,8 +131,11 @@ impl Driver {
             // Remove any log that an earlier cluster left in this directory.
             let _ = std::fs::remove_file(plan.dir.join(format!("{name}.log")));
         }
-        let state = State { nodes: plan.names.iter().map(|_| Node::default()).collect(), ..State::default() };
-        Self { state: Mutex::new(state), turn: tokio::sync::Mutex::default(), plan, packets }
+        let mut state = State { nodes: plan.names.iter().map(|_| Node::default()).collect(), ..State::default() };
+        let is_scenario = plan.guests == Guests::AsTheirHosts;
+        state.links.guests_share_delays = is_scenario;
+        let reception = (plan.guests != Guests::None).then(|| Reception::new(is_scenario));
+        Self { state: Mutex::new(state), turn: tokio::sync::Mutex::default(), plan, packets, reception }
     }
 
     /// Starts the first `count` nodes. One starts alone, and the others join it. [`Fault::Start`] adds later nodes.
@@ -146,13 +163,16 @@ impl Driver {
         }
         match failed {
             Some(error) => Err(error),
-            None => self.launch((0..count).find(|node| !self.is_behind_nat(*node)).unwrap_or(0)).await,
+            None => self.launch((self.plan.founder..count).find(|node| !self.is_behind_nat(*node)).unwrap_or(0)).await,
         }
     }
 
     /// Returns when the fault is in effect. The nodes may not have noticed it yet.
     pub async fn apply(&self, fault: &Fault) -> Result<(), Error> {
-        fault.check(self.plan.names.len())?;
+        fault.check(self.plan.names.len(), self.guests().len())?;
+        if matches!(fault, Fault::Cut(_)) {
+            self.check_no_strangers().await?;
+        }
         let _turn = self.turn.lock().await;
         self.state().links.record(fault);
         self.write_faults()?;
@@ -188,13 +208,6 @@ impl Driver {
 
     pub fn data_dir(&self, node: usize) -> PathBuf {
         self.plan.dir.join(&self.plan.names[node])
-    }
-
-    /// The index of the node with this name.
-    pub fn index_of(&self, name: &str) -> Result<usize, Error> {
-        let names = &self.plan.names;
-        let unknown = || Error::Usage(format!("the cluster has no node `{name}`. It has {}", names.join(", ")));
-        names.iter().position(|known| known == name).ok_or_else(unknown)
     }
 
     /// The nodes that have run at least once.
@@ -233,7 +246,7 @@ impl Driver {
     }
 
     /// Locks the state, and first notes the processes that have ended.
-    fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let State { nodes, ended, .. } = &mut *state;
         for (index, node) in nodes.iter_mut().enumerate() {
@@ -262,6 +275,9 @@ impl Driver {
         let last = Some((process.ready.clone(), process.client.clone()));
         self.state().nodes[index] =
             Node { state: NodeState::Running, process: Some(process), last, confirmed: block, held_ports: Vec::new() };
+        if let Some(reception) = &self.reception {
+            reception.open_for(&self.node(index)?).await?;
+        }
         // A node without data has a new id.
         self.write_faults()
     }
@@ -326,30 +342,45 @@ impl Driver {
         self.packets.as_ref().map_or(Ok(()), |packets| packets.set_cuts(&self.links().cuts()))
     }
 
-    /// The faults that each node carries out itself.
+    /// The id of each node that has ever run, and of each guest.
+    pub(super) fn ids(&self) -> BTreeMap<usize, String> {
+        let nodes = self.nodes().into_iter().map(|node| (node.index, node.ready.node));
+        nodes.chain(self.guests().into_iter().map(|guest| (guest.index, guest.id))).collect()
+    }
+
+    /// The faults that each node and each guest carries out itself.
     fn blocks(&self) -> Vec<Block> {
-        let ids: BTreeMap<usize, String> = self.nodes().into_iter().map(|node| (node.index, node.ready.node)).collect();
-        let links = if self.packets.is_some() { self.links().without_cuts() } else { self.links() };
-        (0..self.plan.names.len()).map(|node| links.block(node, &ids)).collect()
+        let ids = self.ids();
+        let links = self.links();
+        (0..self.names().len()).map(|node| links.block(node, &ids, self.packets.is_some())).collect()
     }
 
-    fn faults_file(&self, node: usize) -> PathBuf {
-        self.plan.dir.join(format!("{}.faults.json", self.plan.names[node]))
+    pub(super) fn faults_file(&self, node: usize) -> PathBuf {
+        let name = self.plan.names.get(node).cloned().unwrap_or_else(|| format!("guest.{node}"));
+        self.plan.dir.join(format!("{name}.faults.json"))
     }
 
-    fn write_faults(&self) -> Result<(), Error> {
-        for (node, block) in self.blocks().iter().enumerate() {
+    pub(super) fn write_faults(&self) -> Result<(), Error> {
+        let shuts_out_strangers = self.reception.is_some() && self.links().has_cuts();
+        let only = shuts_out_strangers.then(|| Vec::from_iter(self.ids().into_values()));
+        for (node, block) in self.blocks().into_iter().enumerate() {
             let path = self.faults_file(node);
-            let written = replace_file(&path, json!(block).to_string().as_bytes());
+            let content = FaultsFileContent { block, only: only.clone() };
+            let written = replace_file(&path, json!(content).to_string().as_bytes());
             written.map_err(|error| Error::Failed(format!("cannot write {}: {error}", path.display())))?;
         }
         Ok(())
     }
 
-    /// Tells each running node its faults, if they have changed.
-    async fn tell_faults(&self) -> Result<(), Error> {
-        let tell = |(node, block)| self.tell(node, block);
-        join_all(self.blocks().into_iter().enumerate().map(tell)).await.into_iter().collect()
+    /// Tells each running node its faults, if they have changed. Returns when they also hold for the guests.
+    pub(super) async fn tell_faults(&self) -> Result<(), Error> {
+        let own = self.blocks().into_iter().take(self.plan.names.len());
+        let told = join_all(own.enumerate().map(|(node, block)| self.tell(node, block))).await;
+        if !self.guests().is_empty() {
+            // After this time, each node reads its file before it delivers a message.
+            sleep(FAULTS_FILE_AGE_MAX).await;
+        }
+        told.into_iter().collect()
     }
 
     async fn tell(&self, node: usize, block: Block) -> Result<(), Error> {

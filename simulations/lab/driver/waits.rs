@@ -9,23 +9,25 @@ use folkmoot_terminal::exit::Error;
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::guests::Guest;
 use super::nodes::{Driver, NodeInfo, NodeState};
 use crate::processes::{POLL, all_connected, sum_of, until, wait_for_voters_with};
 
 /// The metric that counts the message bytes that a node has sent to its peers.
 const SENT: &str = "folkmoot_net_out_bytes_total";
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Driver {
-    /// Waits until the running nodes reach each other, and have chosen all voters. All of them must be able to vote.
+    /// Waits until the running nodes reach each other, and have chosen all voters.
     pub async fn wait_for_quorum(&self) -> Result<(), Error> {
         let running = self.running();
         if running.is_empty() {
             return Err(Error::Failed(String::from("there is no quorum, because no node runs")));
         }
         // The nodes that are down can be voters, too.
-        wait_for_voters_with(&self.running_clients(), |voters, expected| voters >= expected).await?;
+        let eligible = running.iter().filter(|node| self.plan().may_vote(node.index)).count();
+        wait_for_voters_with(&self.running_clients(), eligible, |voters, expected| voters >= expected).await?;
         let linked = |views: &[ClusterView]| check_linked(&running, views).is_ok();
         self.wait_until("all nodes are connected", JOIN_TIMEOUT, linked).await.map(drop)
     }
@@ -54,14 +56,16 @@ impl Driver {
         Ok((start.elapsed(), views))
     }
 
-    /// Waits until the running nodes reach each other, are equal, and have checked their rules on that state. Returns
-    /// their views. Fails at once if a node is paused, if a cut lies between running nodes, or if no node runs.
+    /// Waits until the running nodes reach each other, are equal, and have checked their rules on that state. The guests
+    /// that run must be equal too. Returns the views of all. Fails at once if a node is paused, if a cut lies between
+    /// running members, or if no node runs.
     pub async fn settle(&self, within: Duration) -> Result<Vec<ClusterView>, Error> {
         let deadline = Instant::now() + within;
         let mut obstacle = String::from("the nodes have not answered yet");
         loop {
-            let running = self.able_to_settle()?;
-            match timeout_at(deadline, settled(&running)).await {
+            let guests = Vec::from_iter(self.guests().into_iter().filter(Guest::is_present));
+            let running = self.able_to_settle(&guests)?;
+            match timeout_at(deadline, settled(&running, &guests)).await {
                 Ok(Ok(views)) => return Ok(views),
                 Ok(Err(reason)) => obstacle = reason,
                 Err(_) => {}
@@ -69,8 +73,8 @@ impl Driver {
             if Instant::now() >= deadline {
                 let within = Millis(within.as_millis() as u64);
                 // The nodes write their own metrics, so behind a long delay a write is always on its way.
-                let slow = running.iter().find(|node| !self.links().delay(node.index).is_zero());
-                let hint = slow.map(|node| format!("\n{} is slow: heal the cluster first", node.name));
+                let slow = members(&running, &guests).find(|(index, _)| !self.links().delay(*index).is_zero());
+                let hint = slow.map(|(_, name)| format!("\n{name} is slow: heal the cluster first"));
                 let hint = hint.unwrap_or_default();
                 return Err(Error::TimedOut(format!("the nodes did not settle within {within}: {obstacle}{hint}")));
             }
@@ -78,16 +82,16 @@ impl Driver {
         }
     }
 
-    fn able_to_settle(&self) -> Result<Vec<NodeInfo>, Error> {
+    fn able_to_settle(&self, guests: &[Guest]) -> Result<Vec<NodeInfo>, Error> {
         let refuse = |reason: String| Err(Error::Failed(format!("the nodes cannot settle: {reason}")));
         if let Some(paused) = self.nodes().iter().find(|node| node.state == NodeState::Paused) {
             return refuse(format!("{} is paused. Heal the cluster first", paused.name));
         }
         let running = self.running();
         let links = self.links();
-        for from in &running {
-            if let Some(to) = running.iter().find(|to| links.is_cut(from.index, to.index)) {
-                return refuse(format!("{} is cut from {}. Heal the cluster first", from.name, to.name));
+        for (from, sender) in members(&running, guests) {
+            if let Some((_, receiver)) = members(&running, guests).find(|(to, _)| links.is_cut(from, *to)) {
+                return refuse(format!("{sender} is cut from {receiver}. Heal the cluster first"));
             }
         }
         if running.is_empty() { refuse(String::from("no node runs. Start one first")) } else { Ok(running) }
@@ -120,21 +124,31 @@ async fn with_view(node: NodeInfo) -> (NodeInfo, Option<ClusterView>) {
     (node, view)
 }
 
+/// The index and the name of each.
+fn members<'a>(nodes: &'a [NodeInfo], guests: &'a [Guest]) -> impl Iterator<Item = (usize, &'a str)> {
+    let nodes = nodes.iter().map(|node| (node.index, node.name.as_str()));
+    nodes.chain(guests.iter().map(|guest| (guest.index, guest.name.as_str())))
+}
+
 /// The views of settled nodes, or the reason why they have not settled.
-async fn settled(nodes: &[NodeInfo]) -> Result<Vec<ClusterView>, String> {
-    let before = equal_views(nodes).await?;
+async fn settled(nodes: &[NodeInfo], guests: &[Guest]) -> Result<Vec<ClusterView>, String> {
+    let before = equal_views(nodes, guests).await?;
     try_join_all(nodes.iter().map(check_rules)).await?;
     // A check can cause writes, and these need another check.
-    let after = equal_views(nodes).await?;
+    let after = equal_views(nodes, guests).await?;
     match before.iter().zip(&after).all(|(before, after)| before.equals(after)) {
         true => Ok(after),
         false => Err(String::from("the data still changes. Does a client keep writing?")),
     }
 }
 
-async fn equal_views(nodes: &[NodeInfo]) -> Result<Vec<ClusterView>, String> {
+async fn equal_views(nodes: &[NodeInfo], guests: &[Guest]) -> Result<Vec<ClusterView>, String> {
     let clients: Vec<Client> = nodes.iter().map(|node| node.client.clone()).collect();
-    let views = read_all(&clients).await.map_err(|error| error.to_string())?;
+    let (views, of_guests) = tokio::join!(read_all(&clients), join_all(guests.iter().map(Guest::view)));
+    let mut views = views.map_err(|error| error.to_string())?;
+    for (guest, view) in guests.iter().zip(of_guests) {
+        views.push(view.ok_or_else(|| format!("{} does not answer. Is its program paused?", guest.name))?);
+    }
     check_linked(nodes, &views)?;
     match views.windows(2).find(|pair| !pair[0].equals(&pair[1])) {
         Some(pair) => Err(format!("{} and {} differ. Does a client keep writing?", pair[0].name, pair[1].name)),

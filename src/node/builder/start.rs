@@ -16,8 +16,8 @@ use crate::cluster::handle::MembershipHandle;
 use crate::cluster::keys::{JoinSetting, JoinString, KeyDistributor, KeySettings, StartupKeys};
 use crate::data::{DataNode, DataState, UpperLayerHooks};
 use crate::fleet::Fleet;
-use crate::monitoring::Monitor;
 use crate::monitoring::alerts::SharedAlerts;
+use crate::monitoring::{Monitor, guest};
 use crate::recovery::checkpoints::CheckpointWriter;
 use crate::recovery::disaster;
 use crate::recovery::disaster::wait_restored;
@@ -106,6 +106,7 @@ impl Builder {
                 let cluster = start.inherit_ca(lost, checkpoint.header().cluster)?;
                 disaster::check_cluster_is_down(lost).await.map(|()| cluster)?
             }
+            _ if self.network.faults_file.is_some() => guest::new_test_cluster(),
             _ => ClusterId(random()),
         };
         self.network.seeds.extend(start.remembered_addresses());
@@ -131,6 +132,10 @@ impl Builder {
         let known = loaded.cluster.is_some() || restores;
         let mut config = net::Config { secret_key: seed, keys: start.network_keys(), ..self.network.clone() };
         config.own_user_only = config.keys.is_none() && self.keeps_other_users_out();
+        // A test gives its own nodes their faults at the start. Any other node of a test cluster must ask for them.
+        let may_be_guest = config.faults_file.is_none() && loaded.cluster.map_or(joins, guest::is_test_cluster);
+        let (link_requests, requested_links) = may_be_guest.then(|| tokio::sync::mpsc::channel(1)).unzip();
+        config.link_requests = link_requests;
         let (network, events) = self.start_network(config, keys.node()).await?.unzip();
         let (effects, engines) = IoHandles::new(network, history);
         if !joins && loaded.has_left(&keys.node()) {
@@ -192,6 +197,9 @@ impl Builder {
                 TaskLifetime::UntilNodeStops,
                 run_network(inner.clone(), events, members.clone()),
             );
+        }
+        if let Some(requests) = requested_links {
+            inner.supervisor.spawn("guest", TaskLifetime::UntilDone, guest::follow_driver(monitor.clone(), requests));
         }
         if restores {
             wait_restored(data).await?;

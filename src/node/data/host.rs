@@ -68,10 +68,12 @@ impl Host for DataNode {
             }
             _ => self.inner.request_quorum(move |replica, now| replica.propose(name, request, now)).await?,
         };
-        if tracing::enabled!(target: LeaseLogRecord::LOG_TARGET, tracing::Level::DEBUG)
+        let is_logged = tracing::enabled!(target: LeaseLogRecord::LOG_TARGET, tracing::Level::DEBUG);
+        if (is_logged || self.inner.faults.records_activity())
             && let Some(news) = LeaseLogRecord::of(name, takes, &reply)
         {
             tracing::debug!(target: LeaseLogRecord::LOG_TARGET, "{}", serde_json::json!(news));
+            self.inner.faults.on_lease(news);
         }
         Ok(reply)
     }

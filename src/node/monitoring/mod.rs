@@ -2,6 +2,7 @@
 
 pub mod alerts;
 pub(crate) mod cluster;
+pub mod guest;
 mod measurements;
 mod queue_metrics;
 pub mod scrape;

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::limits::STRANGERS_MAX;
+use tokio::sync::mpsc;
 
+use super::faults::LinkRequest;
 use super::network_keys::NetworkKeys;
 use super::protocol::ProtocolRange;
 use crate::secret::Secret;
@@ -45,6 +47,8 @@ pub struct Config {
     pub protocols: ProtocolRange,
     /// A file in which a test keeps the faults of the links.
     pub faults_file: Option<PathBuf>,
+    /// Each new link first waits for an answer from this channel, as long as the channel is open.
+    pub link_requests: Option<mpsc::Sender<LinkRequest>>,
 }
 
 impl Config {
@@ -63,6 +67,7 @@ impl Config {
             limits: TransportLimits::default(),
             protocols: ProtocolRange::SUPPORTED,
             faults_file: None,
+            link_requests: None,
         }
     }
 }

@@ -2,7 +2,8 @@
 //! applies them as the messages arrive.
 //!
 //! A node that is down or paused cannot be told about a fault. So a test can also keep the faults in a file. The node
-//! reads that file before it opens a link, and again before it delivers the first message after a pause.
+//! reads that file before it opens a link, and again before it delivers the first message after a pause. A node
+//! that the test has not started learns the path later, so its links wait for a [`LinkRequest`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -12,6 +13,8 @@ use std::time::Duration;
 use folkmoot_contract::{BLOCKED_MAX, Block, DELAY_MS_MAX};
 use folkmoot_core::clock::NodeId;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::event::Event;
@@ -63,6 +66,34 @@ fn ids<'a>(field: &str, texts: impl ExactSizeIterator<Item = &'a String>) -> Res
     texts.enumerate().map(parse).collect()
 }
 
+/// The content of a file of faults.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FaultsFileContent {
+    /// The faults of the links with single peers.
+    #[serde(flatten)]
+    pub block: Block,
+    /// The ids of the only peers whose messages may arrive. A test cannot know on which side of a cut any other peer is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only: Option<Vec<String>>,
+}
+
+/// Asks the layer above whether a new link may start. The link also starts if the request is dropped.
+#[derive(Debug)]
+pub struct LinkRequest {
+    /// The other node.
+    pub peer: NodeId,
+    /// Takes the answer.
+    pub may_start: oneshot::Sender<bool>,
+}
+
+/// Returns when the faults of a test, if there is one, hold for the link with this peer. False if they cannot.
+pub(super) async fn may_start_link(shared: &TransportState, peer: NodeId) -> bool {
+    let Some(requests) = &shared.config.link_requests else { return true };
+    let (may_start, answer) = oneshot::channel();
+    let _ = requests.send(LinkRequest { peer, may_start }).await;
+    answer.await.unwrap_or(true)
+}
+
 /// What the injected faults do to the messages that now arrive from a peer: end the link, drop the messages, or deliver
 /// them, perhaps with a delay.
 #[derive(Debug, Clone, Copy)]
@@ -84,8 +115,16 @@ pub(super) struct FaultInjector {
 
 impl FaultInjector {
     pub fn new(path: Option<PathBuf>) -> Self {
-        let file = path.map(|path| FaultsFile { path, bytes: Vec::new(), read_at: Instant::now() });
+        let file = path.map(FaultsFile::new);
         Self { is_active: AtomicBool::new(file.is_some()), state: Mutex::new((LinkFaults::default(), file)) }
+    }
+
+    /// Ends all faults, and from now on takes them from this file.
+    pub fn follow(&self, shared: &TransportState, path: Option<PathBuf>) {
+        let (faults, file) = &mut *self.state.lock();
+        *file = path.map(FaultsFile::new);
+        self.is_active.store(file.is_some(), Ordering::SeqCst);
+        replace(faults, file.as_mut().and_then(FaultsFile::read_if_changed).unwrap_or_default(), shared);
     }
 
     /// Reads the file, if there is one, and then changes the faults.
@@ -106,7 +145,8 @@ impl FaultInjector {
         if let Some(new) = due.and_then(FaultsFile::read_if_changed) {
             replace(faults, new, shared);
         }
-        if faults.blocked.contains(peer) {
+        let only = file.as_ref().and_then(|file| file.only.as_ref());
+        if faults.blocked.contains(peer) || only.is_some_and(|only| !only.contains(peer)) {
             FaultAction::Blocked
         } else if faults.muted.contains(peer) {
             FaultAction::Muted
@@ -132,21 +172,33 @@ fn replace(faults: &mut LinkFaults, new: LinkFaults, shared: &TransportState) {
 }
 
 /// The file in which a test keeps the link faults of a node, so that it can change them while the node is down or
-/// paused. It contains a [`Block`] as JSON.
+/// paused. It contains a [`FaultsFileContent`] as JSON.
 #[derive(Debug)]
 struct FaultsFile {
     path: PathBuf,
     bytes: Vec<u8>,
     read_at: Instant,
+    only: Option<BTreeSet<NodeId>>,
 }
 
 impl FaultsFile {
+    fn new(path: PathBuf) -> Self {
+        Self { path, bytes: Vec::new(), read_at: Instant::now(), only: None }
+    }
+
     fn read_if_changed(&mut self) -> Option<LinkFaults> {
         self.read_at = Instant::now();
         self.bytes = std::fs::read(&self.path).ok().filter(|bytes| *bytes != self.bytes)?;
-        let block = serde_json::from_slice::<Block>(&self.bytes).map_err(|error| error.to_string());
-        let warn = |error: &String| tracing::warn!(path = %self.path.display(), error, "ignored a file of faults");
-        block.and_then(LinkFaults::try_from).inspect_err(warn).ok()
+        let parsed = self.parse();
+        parsed.inspect_err(|error| tracing::warn!(path = %self.path.display(), error, "ignored a file of faults")).ok()
+    }
+
+    fn parse(&mut self) -> Result<LinkFaults, String> {
+        let FaultsFileContent { block, only } =
+            serde_json::from_slice(&self.bytes).map_err(|error| error.to_string())?;
+        let faults = LinkFaults::try_from(block)?;
+        self.only = only.map(|only| ids("only", only.iter())).transpose()?.map(BTreeSet::from_iter);
+        Ok(faults)
     }
 }
 

@@ -1,6 +1,7 @@
 //! The node's interface to the transport.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -182,6 +183,16 @@ impl TransportHandle {
     /// Replaces all faults of the links. No message that is read after this call escapes them.
     pub fn set_faults(&self, new: LinkFaults) {
         self.shared.faults.change(&self.shared, |faults| *faults = new);
+    }
+
+    /// Ends all faults of the links, and from now on takes them from this file.
+    pub fn follow_faults_file(&self, path: Option<PathBuf>) {
+        self.shared.faults.follow(&self.shared, path);
+    }
+
+    /// Applies the file of faults now. Otherwise the transport reads it only when a message arrives.
+    pub fn read_faults_file(&self) {
+        self.shared.faults.change(&self.shared, |_| {});
     }
 
     /// Replaces the list of nodes that may connect, and disconnects all others. Returns false and changes nothing if

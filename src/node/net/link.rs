@@ -23,7 +23,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::event::{Event, LinkId};
-use super::faults::{BLOCKED, DelayedMessages, FaultAction, UNMUTED};
+use super::faults::{BLOCKED, DelayedMessages, FaultAction, UNMUTED, may_start_link};
 use super::frame::{self, FrameHeader, FrameKind, HEADER_BYTES, write_frame};
 use super::hello::{GREETING_MAX, Hello};
 use super::inbox::{EventSender, InboxClosed};
@@ -128,6 +128,9 @@ async fn run_link(start: LinkSetup, run: &LinkTaskContext, sender: &Arc<LinkSend
         if let Err(error) = within(GREETING_MAX, answer).await {
             return LinkEndReason::plain(format!("the stream broke before the link was ready: {error}"));
         }
+    }
+    if !may_start_link(&run.shared, peer).await {
+        return LinkEndReason::plain("the test that runs this cluster has not accepted this node");
     }
     let mut closing = sender.closing.subscribe();
     let mut run_closing = run.closing.clone();

@@ -68,7 +68,7 @@ pub use address::{
 pub use claim::{AddressClaim, LatestClaim};
 pub use config::{Config, Error, TransportLimits};
 pub use event::{Event, LinkId, PeerInfo, PeerState};
-pub use faults::{FAULTS_FILE_AGE_MAX, LinkFaults};
+pub use faults::{FAULTS_FILE_AGE_MAX, FaultsFileContent, LinkFaults, LinkRequest};
 pub use handle::{SendError, TransportHandle};
 pub use inbox::EventReceiver;
 pub use key::{SwarmKeyError, parse_swarm_key};

@@ -13,31 +13,31 @@ use tokio::time::timeout_at;
 
 use crate::harness::{Cluster, Ended, Http, LIMIT, Reaped, process, program, run, run_with_input, stays, until};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+pub(super) const PATIENCE: Duration = Duration::from_secs(90);
 /// Without a cut, a write reaches the other nodes within milliseconds.
-const QUIET: Duration = Duration::from_secs(1);
+pub(super) const QUIET: Duration = Duration::from_secs(1);
 const STDERR: &str = "cluster.err";
 
 /// A running `folkmoot --json cluster`.
-struct Local {
+pub(super) struct Local {
     child: Reaped,
     lines: mpsc::Receiver<Value>,
     /// The nodes of the first line.
-    nodes: Vec<Value>,
+    pub nodes: Vec<Value>,
     /// Stands for the login of a user.
     login: PathBuf,
 }
 
 impl Local {
     /// Starts a cluster, and waits for its first line.
-    async fn start(login: &Path, dir: &Path, nodes: usize) -> Self {
+    pub async fn start(login: &Path, dir: &Path, nodes: usize) -> Self {
         let mut local = Self::spawn(login, &["--nodes", &nodes.to_string(), "--dir", dir.to_str().unwrap()]);
         local.nodes = local.shows(|_| true).await;
         local
     }
 
     /// Its stderr goes to the file [`STDERR`] in `login`.
-    fn spawn(login: &Path, flags: &[&str]) -> Self {
+    pub fn spawn(login: &Path, flags: &[&str]) -> Self {
         let stderr = fs::File::options().create(true).append(true).open(login.join(STDERR)).unwrap();
         let mut command = program();
         command.args(["--json", "cluster"]).args(flags);
@@ -52,7 +52,7 @@ impl Local {
     }
 
     /// Like `next`, while no node ends unexpectedly.
-    async fn shows(&mut self, good: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+    pub async fn shows(&mut self, good: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         self.next(|nodes| {
             assert!(nodes.iter().all(|node| node["state"] != "ended"), "{nodes:?}");
             good(nodes)
@@ -72,16 +72,16 @@ impl Local {
         }
     }
 
-    fn http(&self, node: usize) -> Http {
+    pub fn http(&self, node: usize) -> Http {
         Http::new(self.nodes[node]["api"].as_str().unwrap())
     }
 
-    async fn prints(&self, request: &str, line: &str) {
+    pub async fn prints(&self, request: &str, line: &str) {
         let ended = ask(&self.login, request).await;
         assert!(ended.ok().starts_with(line) && ended.ok().lines().count() == 1, "{request}: {}", ended.ok());
     }
 
-    async fn has(&self, node: usize, document: &str) -> bool {
+    pub async fn has(&self, node: usize, document: &str) -> bool {
         self.http(node).get(&format!("/v1/docs/{document}")).await.status == 200
     }
 
@@ -89,17 +89,17 @@ impl Local {
         until(document, PATIENCE, async || self.has(node, document).await.then_some(()).ok_or(String::new())).await;
     }
 
-    async fn never_gets(&self, node: usize, document: &str) {
+    pub async fn never_gets(&self, node: usize, document: &str) {
         stays(QUIET, async || assert!(!self.has(node, document).await, "{document} has passed the cut")).await;
     }
 
-    async fn end(mut self, signal: Signal) -> Option<i32> {
+    pub async fn end(mut self, signal: Signal) -> Option<i32> {
         kill_process(Pid::from_child(&self.child.0), signal).unwrap();
         until("the end", PATIENCE, async || self.child.0.try_wait().unwrap().ok_or(String::new())).await.code()
     }
 }
 
-async fn ask(login: &Path, request: &str) -> Ended {
+pub(super) async fn ask(login: &Path, request: &str) -> Ended {
     let args: Vec<&str> = ["cluster"].into_iter().chain(request.split(' ')).collect();
     run_with_input(&args, &[("XDG_RUNTIME_DIR", login.to_str().unwrap())], "", PATIENCE).await
 }

@@ -17,7 +17,7 @@ fault = [{ at = "1s", kind = "partition", groups = [["node-1"], ["node-2", "node
 const WORKER: &str = r#"while sleep 0.2; do "$F" put "seen/$FOLKMOOT_NODE" '{"n":1}' 2> /dev/null; done"#;
 
 /// Runs a shell script under a scenario. Returns the report, and the JUnit XML.
-async fn chaos(scenario: &str, flags: &[&str], script: &str) -> (Ended, Value, String) {
+pub(super) async fn chaos(scenario: &str, flags: &[&str], script: &str) -> (Ended, Value, String) {
     let _room = Cluster::busy().await;
     let dir = tempfile::tempdir().unwrap();
     let [file, junit] = ["x.toml", "junit.xml"].map(|name| dir.path().join(name).display().to_string());
@@ -38,7 +38,7 @@ fn failures(report: &Value) -> Vec<String> {
 }
 
 #[track_caller]
-fn assert_failures(report: &Value, expected: &[&str]) {
+pub(super) fn assert_failures(report: &Value, expected: &[&str]) {
     let found = failures(report);
     assert!(found.len() == expected.len() && found.iter().zip(expected).all(|(a, b)| a.contains(b)), "{found:#?}");
 }

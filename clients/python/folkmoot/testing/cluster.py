@@ -12,9 +12,11 @@ from typing import Any, Self
 
 from ..blocking import Client
 from ..errors import FolkmootError
+from ..process import Setting
 from ..retry import Backoff
 from ..target import Target
 from .process import ClusterError, ClusterProcess
+from .settings import flags_of
 from .story import Fault, Story
 
 
@@ -27,15 +29,19 @@ class ClusterNode(Client):
         id: The id of the node in its cluster.
     """
 
-    def __init__(self, name: str, api: str, id: str) -> None:
+    def __init__(self, name: str, api: str, id: str, join: str) -> None:
         super().__init__(Target([api]), backoff=Backoff(first=0.05, max=1))
-        self.name, self.api, self.id = name, api, id
+        self.name, self.api, self.id, self._join = name, api, id, join
+
+    def invite(self) -> str:
+        """The `join` with which your program's own node enters the cluster, as in `folkmoot.start(path, join=...)`."""
+        return self._join
 
     def __repr__(self) -> str:
         return f"<{self.name} at {self.api}>"
 
 
-Named = ClusterNode | str
+Named = Client | str
 Group = Named | Iterable[Named]
 
 
@@ -43,13 +49,23 @@ class Cluster:
     """Starts a cluster of node processes, and returns when it has a quorum. It needs no root. Use it with `with`.
 
     The methods take nodes or their names. They raise `ClusterError` if the cluster refuses a command.
+    `partition` and `slow` also take a node that your program has started, and that has joined with `invite`.
 
     Args:
-        nodes: The number of nodes, from 1 to 32.
+        nodes: The number of nodes, from 1 to 32. Or the name of each node with its settings, as for `folkmoot.start`:
+            `{"server": {}, "laptop": {"vote": False}}`.
+        settings: The settings of all nodes. A node's own settings come first.
         directory: It gets the data and the logs. The default is a temporary one, which is removed at the end.
     """
 
-    def __init__(self, nodes: int = 3, *, directory: str | os.PathLike[str] | None = None) -> None:
+    def __init__(
+        self,
+        nodes: int | Mapping[str, Mapping[str, Setting]] = 3,
+        *,
+        settings: Mapping[str, Setting] | None = None,
+        directory: str | os.PathLike[str] | None = None,
+    ) -> None:
+        flags = flags_of(nodes, settings or {})
         self._started_ms, self._faults = _now_ms(), list[Fault]()
         # The kills, pauses and delays that hold now, by their command and their node.
         self._open: dict[tuple[str, str], Fault] = {}
@@ -57,24 +73,32 @@ class Cluster:
             directory = directory or stack.enter_context(tempfile.TemporaryDirectory(prefix="folkmoot-"))
             self.directory = Path(directory).absolute()
             self.directory.mkdir(parents=True, exist_ok=True)
-            self._process = ClusterProcess(self.directory, nodes)
+            self._process = ClusterProcess(self.directory, flags)
             stack.callback(self._process.stop)
-            self.nodes = [ClusterNode(it["name"], it["api"], it["node"]) for it in self._process.wait_for_nodes()]
+            started = self._process.wait_for_nodes()
+            self.nodes = [ClusterNode(it["name"], it["api"], it["node"], it["join"]) for it in started]
             self._cleanup = stack.pop_all()
+
+    def invite(self) -> str:
+        """The `join` with which your program's own node enters the cluster, through the first node that runs."""
+        return self._running().invite()
 
     def partition(self, group: Group, *others: Group, one_way: bool = False) -> AbstractContextManager[None]:
         """Cuts the groups from each other. A single group is cut from all other nodes.
+
+        Your program's own node is on the side of the node that has invited it, if it joins later or if several groups
+        leave it out. A node of `cluster.nodes` that is in none of several groups passes writes on.
 
         With `one_way`, only the messages from the first group to the second are dropped. The end of a `with` block ends
         this cut, also after an exception. Other faults go on. Without `with`, the cut lasts until `heal`.
         """
         groups = [[_name(it)] if isinstance(it, Named) else [_name(node) for node in it] for it in (group, *others)]
-        cut = ["cut", *(["--one-way"] if one_way else []), *map(",".join, groups)]
-        self._process.command(*cut)
-        if not others:
-            groups.append([node.name for node in self.nodes if node.name not in groups[0]])
-        sides = combinations(groups, 2) if one_way else permutations(groups, 2)
-        text = "the network is cut: " + (" > " if one_way else " | ").join(map(", ".join, groups))
+        cut = [*(["--one-way"] if one_way else []), "--", *map(",".join, groups)]
+        done = self._process.command("cut", *cut)
+        sides = combinations(done["groups"], 2) if one_way else permutations(done["groups"], 2)
+        text = "the network is cut: " + (" > " if one_way else " | ").join(map(", ".join, done["groups"]))
+        if "bridges" in done:
+            text += f"; writes can still pass through {', '.join(done['bridges'])}"
         fault = Fault(text, {link for pair in sides for link in product(*pair)}, _now_ms())
         self._faults.append(fault)
         return self._undone(cut, fault)
@@ -86,22 +110,22 @@ class Cluster:
         finally:
             if fault.until_ms is None:
                 fault.until_ms = _now_ms()
-                self._process.command(*cut, "--undo")
+                self._process.command("cut", "--undo", *cut)
 
     def kill(self, node: Named) -> None:
         """Kills a node with SIGKILL. Writes to its client wait until it runs again."""
-        self._process.command("kill", _name(node))
+        self._process.command("kill", "--", _name(node))
         self._end(node, "pause")
         self._begin(node, "kill", "is down")
 
     def pause(self, node: Named) -> None:
         """Freezes a node with SIGSTOP. Requests to it wait."""
-        self._process.command("pause", _name(node))
+        self._process.command("pause", "--", _name(node))
         self._begin(node, "pause", "is paused")
 
     def start(self, node: Named) -> None:
         """Starts a killed node with its URL and its data, or resumes a paused one."""
-        self._process.command("start", _name(node))
+        self._process.command("start", "--", _name(node))
         self._end(node, "kill", "pause")
 
     def slow(self, node: Named, seconds: float) -> None:
@@ -120,7 +144,10 @@ class Cluster:
                 fault.until_ms = fault.until_ms or _now_ms()
 
     def settle(self, within: float = 30) -> None:
-        """Waits until all running nodes are equal, and have checked their rules. A cut or a pause is an error."""
+        """Waits until all running nodes are equal, also your program's own, and have checked their rules.
+
+        A cut or a pause is an error.
+        """
         self._process.command("settle", f"--wait={_duration(within)}")
 
     def put_schema(self, collection: str, schema: Mapping[str, Any] | str | os.PathLike[str]) -> None:
@@ -143,7 +170,7 @@ class Cluster:
             raise ClusterError(f"{killed[0]} is down, and may have writes that the others lack: call `start` first")
         node = self._running()
         if conflicts := list(node.conflicts.find()):
-            names = {it.id: it.name for it in self.nodes}
+            names = {it["node"]: it["name"] for it in node.request("GET", "/v1/cluster")["members"]}
             raise AssertionError(Story(node, names, self._started_ms, self._faults).tell(conflicts))
 
     def story(self) -> str:
@@ -180,7 +207,7 @@ class Cluster:
 
     def _begin(self, node: Named, command: str, state: str) -> None:
         self._end(name := _name(node), command)
-        links = {link for link in permutations((it.name for it in self.nodes), 2) if name in link}
+        links = {link for link in permutations({name, *(it.name for it in self.nodes)}, 2) if name in link}
         self._open[command, name] = fault = Fault(f"{name} {state}", links, _now_ms())
         self._faults.append(fault)
 
@@ -193,7 +220,9 @@ class Cluster:
 def _name(node: Named) -> str:
     if not isinstance(node, Named):
         raise TypeError(f"pass a node of `cluster.nodes`, or a name such as 'node-1', and not {node!r}")
-    return node if isinstance(node, str) else node.name
+    if isinstance(node, str):
+        return node
+    return node.name if isinstance(node, ClusterNode) else str(node.request("GET", "/v1/cluster")["name"])
 
 
 def _duration(seconds: float) -> str:

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
@@ -21,13 +22,13 @@ class ClusterError(FolkmootError):
 
 
 class ClusterProcess:
-    def __init__(self, directory: Path, nodes: int) -> None:
+    def __init__(self, directory: Path, flags: Sequence[str]) -> None:
         if not (path := program.find()):
             raise ClusterError(program.MISSING)
         self._program, self._directory = path, directory
         self._variables = {name: value for name, value in os.environ.items() if not name.startswith("FOLKMOOT_")}
         self._events, self._log = directory / "cluster.jsonl", directory / "cluster.log"
-        command = [path, "--json", "cluster", f"--dir={directory}", f"--nodes={nodes}", "--exit-with-parent"]
+        command = [path, "--json", "cluster", f"--dir={directory}", *flags, "--exit-with-parent"]
         try:
             with open(self._events, "wb") as out, open(self._log, "wb") as log:
                 # In its own session, the cluster does not get Ctrl-C. So the cleanup of a test can still use it.
@@ -49,13 +50,13 @@ class ClusterProcess:
             time.sleep(0.01)
         return list(json.loads(events.partition(b"\n")[0])["nodes"])
 
-    def command(self, *arguments: str) -> None:
-        """Runs a subcommand of `folkmoot cluster`."""
-        self.run("cluster", f"--dir={self._directory}", *arguments)
+    def command(self, *arguments: str) -> Any:
+        """Runs a subcommand of `folkmoot cluster`, and returns its answer."""
+        return self.run("cluster", f"--dir={self._directory}", *arguments)
 
-    def run(self, *arguments: str) -> None:
+    def run(self, *arguments: str) -> Any:
         try:
-            program.ask(self._program, *arguments, variables=self._variables)
+            return program.ask(self._program, *arguments, variables=self._variables)
         except ValueError as error:
             raise ClusterError(str(error)) from None
 

@@ -4,6 +4,7 @@
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::document::draft::EditDrafts;
 use folkmoot_core::document::{Address, Document, Edit, Field, PlanError, PlannedOp, Write};
 use folkmoot_core::engine::write::{PlannedWrite, Written};
@@ -43,6 +44,12 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
+    /// False for what the node writes by itself.
+    fn is_of_program(&self) -> bool {
+        let is_of_cluster = |write: &DocumentWrite| CollectionProperty::OfCluster.holds_for(write.address.collection());
+        self.origin != WriteOrigin::Upkeep && !self.writes.iter().all(is_of_cluster)
+    }
+
     pub fn new(origin: WriteOrigin, writes: Vec<DocumentWrite>, durability: Durability) -> Self {
         Self { origin, bytes: writes.iter().map(|write| write.body.bytes()).sum(), writes, durability }
     }
@@ -313,6 +320,9 @@ impl DataNode {
         let Written { mut seq, put_as_edit } = written.map_err(|error| WriteError::of(resolved, error))?;
         if let Some(locks) = locks {
             locks.on_applied(seq.is_some());
+        }
+        if self.inner.faults.records_activity() && transaction.is_of_program() {
+            self.inner.faults.on_write();
         }
         if let Some(keyed) = &self.keyed {
             keyed.on_applied(writes);
