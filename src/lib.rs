@@ -684,7 +684,7 @@ pub mod contract {
 
     /// Policies, and the parts of a conflict that they decide.
     pub mod conflicts {
-        pub use folkmoot_base::conflict::{Advised, NoBase};
+        pub use folkmoot_base::conflict::{Advised, ConcurrentDeletion, NoBase};
         pub use folkmoot_base::policy::{Escalate, Policy, Rule, To};
         pub use folkmoot_base::resolver::Settings;
     }
