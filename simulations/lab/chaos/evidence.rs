@@ -93,7 +93,7 @@ impl Evidence {
         let siblings = conflict.siblings.iter().filter_map(|sibling| {
             let node = driver.host_of(sibling.replica.split('/').next()?)?;
             let change = match &conflict.field {
-                Some(field) => format!("set {}", json!({ field: sibling.value })),
+                Some(field) => format!("set {}", json!({ field: sibling.own_value() })),
                 None => format!("set {}", sibling.value),
             };
             let at_us = sibling.at.saturating_sub(began.0.ms()) * 1_000;
