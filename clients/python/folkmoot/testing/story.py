@@ -1,9 +1,8 @@
 """Explains conflicts: the documents, the writes with their nodes and times, and the faults between them.
 
-`src/node/testing/story.rs` writes the same text.
+`src/node/testing/report.rs` writes the same text.
 """
 
-import json
 import re
 import time
 from collections.abc import Mapping, Sequence
@@ -17,6 +16,7 @@ from ..documents import path_of
 from ..errors import FolkmootError, Refused
 from ..request import segment
 from ..target import Target
+from .excerpt import excerpt
 
 # A story shows at most this many conflicts, and this many documents of each. It counts the others.
 SHOWN_MAX = 10
@@ -33,7 +33,11 @@ class Written(NamedTuple):
     at_ms: int
     node: str
     document: str
-    value: str
+    # What happened, as in `deleted`, and the value that it gave, if any.
+    change: str
+    values: tuple[Any, ...] = ()
+    # The values that it replaced.
+    before: tuple[Any, ...] = ()
 
 
 @dataclass
@@ -82,9 +86,11 @@ class Story:
                 continue
             for it in changes["items"]:
                 key = _ms(it["at"]), ", ".join(it["by"]), it["document"]
-                value = "" if it["change"] == "deleted" else _short({f["field"]: f.get("after") for f in it["fields"]})
-                writes.setdefault(key, Written(*key, f"{it['change']} {value}"))
-        faults, last = map(self._line, self.faults), map(self._line, sorted(writes.values())[-LAST_WRITES_MAX:])
+                before, after = ({f["field"]: f.get(side) for f in it["fields"]} for side in ("before", "after"))
+                values = () if it["change"] == "deleted" else (after,)
+                writes.setdefault(key, Written(*key, it["change"], values, (before,)))
+        faults = map(self._fault_line, self.faults)
+        last = self._write_lines([writes[key] for key in sorted(writes)[-LAST_WRITES_MAX:]])
         title = "The faults:" if self.faults else "There was no fault."
         about = "The last writes (each value is the merge of all writes so far, which its node may not have had):"
         return "\n".join([title, *faults, about, *last, *notes])
@@ -96,20 +102,28 @@ class Story:
         writes = self._siblings(conflict) if has_all else self._last_writes(conflict, lines)
         writes.sort(key=lambda it: (it.at_ms, it.node))
         lines.append("  The writes:" if has_all else "  The last writes:")
-        lines += map(self._line, writes)
+        lines += self._write_lines(writes)
         faults = [fault for fault in self.faults if any(fault.separates(*pair) for pair in product(writes, writes))]
         lines.append("  What separated them:" if faults else "  No fault separated them.")
-        return "\n".join([*lines, *map(self._line, faults)])
+        return "\n".join([*lines, *map(self._fault_line, faults)])
 
-    def _line(self, it: Fault | Written) -> str:
-        if isinstance(it, Written):
-            return f"    {self._seconds(it.at_ms)}  {it.node}  {it.document}  {it.value}"
+    def _write_lines(self, writes: Sequence[Written]) -> list[str]:
+        """A long value is shortened around its differences from the other writes of its document."""
+        lines = []
+        for it in writes:
+            rivals = it.before or [value for other in writes if other.document == it.document for value in other.values]
+            words = [it.change, *(excerpt(value, rivals, VALUE_CHARS_MAX) for value in it.values)]
+            lines.append(f"    {self._seconds(it.at_ms)}  {it.node}  {it.document}  {' '.join(words).strip()}")
+        return lines
+
+    def _fault_line(self, it: Fault) -> str:
         return f"    {self._seconds(it.from_ms)} to {self._seconds(it.until_ms) if it.until_ms else 'now'}  {it.text}"
 
     def _siblings(self, conflict: Mapping[str, Any]) -> list[Written]:
         def written(sibling: Mapping[str, Any]) -> Written:
             id = sibling["replica"].partition("/")[0]
-            return Written(sibling["at"], self.names.get(id, id), conflict["document"], _short(sibling["value"]))
+            own = sibling.get("written", sibling["value"])
+            return Written(sibling["at"], self.names.get(id, id), conflict["document"], "", (own,))
 
         return [written(sibling) for sibling in conflict["siblings"]]
 
@@ -121,8 +135,8 @@ class Story:
             try:
                 for version in reversed(self._versions(document)):
                     fields = version.get("written", version["fields"])
-                    value = "deleted" if fields is None else _short(fields)
-                    writes.append(Written(_ms(version["at"]), ", ".join(version["by"]), document, value))
+                    change, values = ("deleted", ()) if fields is None else ("", (fields,))
+                    writes.append(Written(_ms(version["at"]), ", ".join(version["by"]), document, change, values))
             except Refused as error:
                 notes.append(f"  The writes of {document} are unknown: {error.detail}")
             except _StillFetching:
@@ -170,14 +184,12 @@ def _headline(conflict: Mapping[str, Any]) -> str:
     else:
         what = f"a conflict of the class {conflict['class']}"
     cause = f": {conflict['cause']}" if "cause" in conflict else ""
-    seen = f". Readers see {_short(conflict['value'])}" if "field" in conflict and "value" in conflict else ""
+    seen = ""
+    if "field" in conflict and "value" in conflict:
+        rivals = [sibling["value"] for sibling in conflict.get("siblings", [])]
+        seen = f". Readers see {excerpt(conflict['value'], rivals, VALUE_CHARS_MAX)}"
     return f"{conflict['document']}: {what} ({conflict['status']}){cause}{seen}"
 
 
 def _ms(text: str) -> int:
     return round(datetime.fromisoformat(text).timestamp() * 1000)
-
-
-def _short(value: Any) -> str:
-    text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
-    return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}…"
