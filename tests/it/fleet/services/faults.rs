@@ -48,6 +48,7 @@ async fn the_time_for_which_a_service_has_failed_survives_a_restart_and_ends_wit
     let before_ms = streak_ms(&cluster[1].http.get("/v1/services/web").await.ok());
     assert!((1_500..=began.elapsed().as_millis() as u64).contains(&before_ms), "{before_ms} ms");
 
+    cluster.nodes[0].stop().await;
     cluster.restart(0).await;
     web.answer(502);
     all_show(&cluster, "web", |it| it["last_check"]["answer"]["code"] == 502).await;
