@@ -136,7 +136,8 @@ class Lease:
         """Call this just before the user's code gets the grant."""
         self.owner = os.getpid(), self.nodes.driver.caller()
         if self.writes_may_be_missing:
-            log.warning("%s: earlier writes may be missing at this node", self.path.removeprefix("/v1/"))
+            cause = "because a holder has died or its node is cut off: check what you read"
+            log.warning("%s: earlier writes may be missing, %s", self.path.removeprefix("/v1/"), cause)
 
     @contextmanager
     def guarding(self, closing: Flag[Any]) -> Iterator[None]:

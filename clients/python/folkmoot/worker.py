@@ -282,7 +282,11 @@ class _Attempt:
         if lease.is_cancelled or self._is_stopped or not self._outcome:
             await task.give_back(cancelled=lease.is_cancelled)
             return None
-        log.warning("attempt %d of the task %s failed", task.attempt, task.id, exc_info=loss or error)
+        if loss:
+            # A laptop that wakes up often finds its task gone. A traceback would look like a bug in the handler.
+            log.warning("attempt %d of the task %s has stopped: %s", task.attempt, task.id, loss)
+        else:
+            log.warning("attempt %d of the task %s failed", task.attempt, task.id, exc_info=error)
         return await task._fail(_describe(loss or error), True, self._claim_after(task))
 
     async def _complete(self, task: AsyncTask, flush_time: float, result: Any) -> AsyncTask | None:

@@ -144,6 +144,23 @@ def test_a_node_with_a_quorum_is_preferred(monkeypatch):
         assert fake.take() == [(0, False), (2, False)]
 
 
+def test_a_worker_that_wakes_up_without_its_task_says_so_without_a_traceback(nodes, caplog):
+    """The test reports under the worker's token, as if the worker had slept and the task had gone on without it."""
+    with folkmoot.connect(nodes[0]) as client, ThreadPoolExecutor() as threads:
+
+        def lose(task):
+            client.request("POST", f"/v1/tasks/{task.id}/complete", {"token": task.token})
+            until(folkmoot.check_lease)
+
+        id = client.queue("asleep").push(None, offline=True)
+        threads.submit(client.queue("asleep").work, lose, lease=3)
+        try:
+            until(lambda: f"attempt 1 of the task {id} " in caplog.text)
+        finally:
+            client.close()
+    assert f"attempt 1 of the task {id} has stopped: not-holder" in caplog.text and "Traceback" not in caplog.text
+
+
 def test_only_the_first_task_waits_for_the_other_nodes(monkeypatch, caplog):
     fake = Fake(monkeypatch, "behind", "hang", "cut", "hang")
     with folkmoot.connect(fake.urls) as client:
