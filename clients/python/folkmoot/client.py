@@ -311,7 +311,11 @@ class AsyncClient:
     def batch(
         self, writes: Sequence[Mapping[str, Any]], *, durability: str | None = None, priority: Priority = "normal"
     ) -> Future[Receipt]:
-        """Applies all writes or none. A write looks like `{"op": "put", "collection": …, "id": …, "fields": {…}}`."""
+        """Applies all writes or none. A write looks like `{"op": "put", "collection": …, "id": …, "fields": {…}}`.
+
+        The `op` can also be `delete`, or `patch` with the `fields` to change or with `ops` such as
+        `[{"field": "n", "incr": 1}]`. Each write can have `if_match`, and a patch can have `upsert`.
+        """
         return self._writes.add(batches.request_of(list(writes), durability), Receipt.of, priority)
 
     def subscribe(self, prefix: str, where: str | None = None, *, marks: bool = False) -> AsyncGenerator[Change, None]:
