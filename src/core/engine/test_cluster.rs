@@ -12,7 +12,7 @@ use super::hooks::Hooks;
 use super::keys::{Ed25519, NodeKeys};
 use super::members::gate::{FEATURE_LEVEL, OUTDATED};
 use super::members::probes::SILENT;
-use super::message::{PROTOCOL, PROTOCOL_OF_0_5};
+use super::message::{Message, PROTOCOL, PROTOCOL_OF_0_5};
 use super::rows::persist::{DiskWrite, StoreTree};
 use super::work::uncounted;
 use super::{
@@ -377,6 +377,19 @@ impl TestCluster {
 
     pub fn drain_wires(&mut self) {
         while let Some((from, to)) = self.wires.iter().find(|(_, wire)| !wire.is_empty()).map(|(pair, _)| *pair) {
+            self.deliver(from, to);
+        }
+    }
+
+    /// Delivers all messages, those from and to `node` first. Returns true if `node` got one that fits.
+    pub fn gets_message(&mut self, node: usize, fits: impl Fn(&Message<'_>) -> bool) -> bool {
+        let mut has_got = false;
+        loop {
+            let heads = self.wires.iter().filter_map(|(pair, wire)| Some((*pair, &wire.front()?.1)));
+            let Some(((from, to), bytes)) = heads.min_by_key(|((from, to), _)| *from != node && *to != node) else {
+                return has_got;
+            };
+            has_got |= to == node && Message::decode(bytes, &Default::default()).is_ok_and(|it| fits(&it));
             self.deliver(from, to);
         }
     }

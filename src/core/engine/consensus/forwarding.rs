@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::requests::{Origin, QueuedRequest, RUNNING_MAX};
 use super::{Consensus, ConsensusContext};
-use crate::clock::NodeId;
+use crate::clock::{NodeId, ReplicaId};
 use crate::engine::members::gate::LEVEL_OF_0_6;
 use crate::engine::paxos::lock::{LockChange, LockVerdict, RequestId};
 use crate::engine::paxos::message::{DeputyAnswer, ForwardedChange};
@@ -34,8 +34,8 @@ const FORWARDS_MAX: u32 = 3;
 /// Names the request of another node that this node proposes as its deputy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Forwarder {
-    node: NodeId,
-    /// The id of the request at that node.
+    asker: ReplicaId,
+    /// The id of the request, which is unique only within that start of the node.
     id: u64,
     /// The highest round in which the change may be proposed.
     round_max: u64,
@@ -181,14 +181,12 @@ impl Consensus {
         cx: &ConsensusContext<'_>,
     ) {
         // The voters do not answer an evicted member, so it must not get a decision this way either.
-        if cx.members.has_left(&node) {
-            return;
-        }
+        let Some(asker) = cx.peers.replica_of(&node).filter(|_| !cx.members.has_left(&node)) else { return };
         let request = match handover {
             Some(handover) => QuorumRequest::Handover(change, handover),
             None => QuorumRequest::Lock(change),
         };
-        let queued = self.new_request(register, request, Origin::Peer(Forwarder { node, id, round_max }), cx);
+        let queued = self.new_request(register, request, Origin::Peer(Forwarder { asker, id, round_max }), cx);
         self.enqueue(register, QueuedRequest { releasing, ..queued }, cx);
     }
 
@@ -213,7 +211,10 @@ impl Consensus {
     }
 
     fn answer_forwarder(&mut self, forwarder: Forwarder, answer: DeputyAnswer, cx: &ConsensusContext<'_>) {
-        self.send(forwarder.node, ConsensusMessage::Forwarded { id: forwarder.id, answer: Box::new(answer) }, cx);
+        let Forwarder { asker, id, .. } = forwarder;
+        if cx.peers.is_latest_start(&asker) {
+            self.send(asker.node, ConsensusMessage::Forwarded { id, answer: Box::new(answer) }, cx);
+        }
     }
 
     pub(super) fn on_deputy_answer(

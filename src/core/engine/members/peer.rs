@@ -56,6 +56,17 @@ impl Peers {
         self.get(id)?.established()
     }
 
+    /// The start of a peer that this node has talked to last.
+    pub(in crate::engine) fn replica_of(&self, id: &NodeId) -> Option<ReplicaId> {
+        self.get(id)?.replica
+    }
+
+    /// Check this before you answer an earlier question. Each start of a node numbers its questions from 1, so a later
+    /// start would take the answer for that to another question.
+    pub(in crate::engine) fn is_latest_start(&self, asker: &ReplicaId) -> bool {
+        self.replica_of(&asker.node) == Some(*asker)
+    }
+
     /// True if an answer of this peer would probably take long: its link is busy or far, or it has fallen silent.
     pub(in crate::engine) fn is_slow(&self, id: &NodeId, now: Now) -> bool {
         let is_quick = |link: &Link| {

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::clock::NodeId;
+use crate::clock::{NodeId, ReplicaId};
 use crate::engine::members::membership::MembershipContext;
 use crate::engine::members::peer::Peer;
 use crate::engine::message::{Message, PROTOCOL_OF_0_6, Question};
@@ -39,7 +39,7 @@ struct Inquiry {
     awaited: BTreeSet<NodeId>,
     lacking: BTreeSet<NodeId>,
     /// The peers that wait for the result, each with the number of its own inquiry.
-    askers: BTreeSet<(NodeId, u64)>,
+    askers: Vec<(ReplicaId, u64)>,
 }
 
 /// True if a question to this peer would arrive.
@@ -86,7 +86,7 @@ impl Inquiries {
         }
         let until_ms = cx.now.mono_ms() + if awaited.is_empty() { RESULT_MS } else { OPEN_MS };
         let lacking = BTreeSet::from([cx.own.id.node]);
-        let inquiry = Inquiry { number, until_ms, awaited, lacking, askers: BTreeSet::new() };
+        let inquiry = Inquiry { number, until_ms, awaited, lacking, askers: Vec::new() };
         self.by_question.insert(question.clone(), inquiry);
     }
 
@@ -108,7 +108,7 @@ impl Inquiries {
         let forwarded = Question { is_forwarded: true, ..question };
         self.ask(&forwarded, cx);
         if let Some(inquiry) = self.by_question.get_mut(&forwarded) {
-            inquiry.askers.insert((peer, number));
+            inquiry.askers.extend(cx.peers.replica_of(&peer).map(|asker| (asker, number)));
             inquiry.answer_if_complete(cx);
         }
     }
@@ -143,8 +143,10 @@ impl Inquiry {
         if !self.awaited.is_empty() {
             return;
         }
-        for (peer, number) in std::mem::take(&mut self.askers) {
-            send(peer, &Message::Lacking { number, nodes: self.lacking.clone() }, cx);
+        for (asker, number) in std::mem::take(&mut self.askers) {
+            if cx.peers.is_latest_start(&asker) {
+                send(asker.node, &Message::Lacking { number, nodes: self.lacking.clone() }, cx);
+            }
         }
     }
 }

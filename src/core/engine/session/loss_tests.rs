@@ -4,6 +4,7 @@ use super::SessionToken;
 use crate::document::Write;
 use crate::engine::Limits;
 use crate::engine::members::member::{self, DepartureKind};
+use crate::engine::message::Message;
 use crate::engine::test_cluster::TestCluster;
 
 /// Writes at the node, and returns the token of the write.
@@ -161,6 +162,26 @@ fn a_node_that_does_not_vote_asks_the_members_through_the_voters() {
     world.run(15_000);
     assert!(world.replica(asker).peers().established(&world.id(writer)).is_none());
     assert!(is_lost_at(&mut world, asker, &token));
+}
+
+#[test]
+fn a_node_that_has_restarted_gets_no_answer_to_an_inquiry_of_its_earlier_start() {
+    for restarts in [false, true] {
+        let mut world = TestCluster::new(3);
+        world.settle();
+        cut_off(&mut world, 2);
+        let token = lose_write_at(&mut world, 2);
+        world.heal();
+        world.settle();
+        world.nodes[1].replica.inquire_about(&token, world.now);
+        world.carry_out(1);
+        // The voter forwards the question, and waits for node 2.
+        while world.deliver(1, 0) | world.deliver(0, 1) {}
+        if restarts {
+            world.restart(1, None);
+        }
+        assert_eq!(world.gets_message(1, |it| matches!(it, Message::Lacking { .. })), !restarts);
+    }
 }
 
 #[test]

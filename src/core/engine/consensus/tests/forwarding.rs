@@ -1,7 +1,8 @@
 //! Contended locks, whose changes one voter proposes for all nodes.
 
 use super::*;
-use crate::engine::paxos::Lock;
+use crate::engine::message::Message;
+use crate::engine::paxos::{ConsensusMessage, Lock};
 
 impl TestCluster {
     fn read_lock(&mut self, node: usize) -> Lock {
@@ -78,6 +79,21 @@ fn a_node_that_loses_its_deputy_goes_on_at_once() {
     world.partition(&[0], &[1, 2]);
     world.drain_wires();
     assert!(matches!(world.answer(1, asked), Some(Ok(QuorumReply::Lock(LockVerdict::Waits { before: 0, .. })))));
+}
+
+#[test]
+fn a_node_that_has_restarted_gets_no_answer_to_a_change_of_its_earlier_start() {
+    for restarts in [false, true] {
+        let mut world = held_at_first(TestCluster::new(3));
+        world.ask_lock(1, queue(2));
+        while world.deliver(1, 0) {}
+        if restarts {
+            world.restart(1, None);
+        }
+        let is_answer = |it: &Message<'_>| matches!(it, Message::Ballot(ConsensusMessage::Forwarded { .. }));
+        assert_eq!(world.gets_message(1, is_answer), !restarts);
+        assert_eq!(world.read_lock(2).waiters.len(), 1);
+    }
 }
 
 #[test]
