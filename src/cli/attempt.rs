@@ -64,6 +64,14 @@ pub fn explain(task: &Task, output: Output) {
     }
 }
 
+/// Says how often a task has run, if that is more than the number of its attempt tells. Each side of a partition counts
+/// the attempts by itself.
+pub fn repeats(task: &Task) -> String {
+    let has_run = |attempt: &&Attempt| attempt.started_ms.is_some() && attempt.outcome != Outcome::GivenBack;
+    let runs = task.attempts.iter().filter(has_run).filter(|attempt| attempt.round == task.round).count();
+    if runs > task.attempt.max(1) as usize { format!("ran {runs} times") } else { String::new() }
+}
+
 /// An error in one line. Of a stack trace, this is the first and the last line, because one of them names the cause.
 pub fn gist(error: &str) -> String {
     let mut lines = error.lines().map(str::trim).filter(|line| !line.is_empty());

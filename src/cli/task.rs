@@ -425,7 +425,7 @@ fn cells(task: &Task) -> [String; 7] {
     let state = task.state.name();
     let attempt = format!("{}/{}", task.attempt, task.max_attempts);
     let [worker, error] = [&task.worker, &task.error].map(|text| text.as_deref().unwrap_or_default());
-    let notes = [condition(task), requirements(&task.requires)];
+    let notes = [condition(task), attempt::repeats(task), requirements(&task.requires)];
     let note = Vec::from_iter(notes.into_iter().filter(|note| !note.is_empty())).join("; ");
     [&task.id, &task.queue, state, &attempt, worker, &attempt::gist(error), &note].map(str::to_owned)
 }

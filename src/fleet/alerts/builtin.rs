@@ -169,8 +169,9 @@ pub static BUILT_INS: [BuiltInAlert; 50] = [
         .advise("Remove the cause, and run `folkmoot task retry`, or give the tasks up with `folkmoot task discard`"),
     state("task_result_lost", Warning, Work, "Tasks have succeeded, but were deleted before their reports arrived")
         .advise(
-            "Check what this work has changed: `folkmoot partition show --list lost_to_deletion` lists the tasks, and \
-             with `--json` their results. Keep finished tasks for longer with `folkmoot queue set`",
+            "Check what this work has changed: \
+             `folkmoot ls partition_findings --where '\"lost_to_deletion\" in observed.kinds'` lists the tasks with \
+             their results. Keep finished tasks for longer with `folkmoot queue set`",
         ),
     // A server needs some time to restart and to load its model.
     state("embeddings_failed", Warning, Work, "The embeddings endpoint of this node does not work")

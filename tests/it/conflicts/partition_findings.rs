@@ -189,6 +189,48 @@ async fn all_offline_tasks_that_ran_on_both_sides_are_listed_whatever_the_clocks
     west.shows("/v1/alerts", |alerts| alerts["alerts"].as_array().unwrap().iter().any(is_lost)).await;
 }
 
+/// No node runs from the beginning of this partition to its end, so none can write a report.
+#[tokio::test]
+#[ignore = "slow"]
+async fn laptops_that_take_turns_still_show_what_ran_twice_and_which_result_was_lost() {
+    let mut cluster = Cluster::voting(3).await;
+    for id in ["twice", "deleted", "once"] {
+        cluster[0].http.post(&format!("/v1/tasks/{id}"), json!({ "offline": true })).await.ok();
+    }
+    cluster.agree().await;
+    for node in [0, 1] {
+        cluster[node].kill();
+    }
+    for id in ["twice", "deleted", "once"] {
+        run(&cluster[2].http, id, "west").await;
+    }
+    cluster[2].kill();
+    for node in [0, 1] {
+        cluster.restart(node).await;
+    }
+    cluster.all_have_quorum().await;
+    run(&cluster[0].http, "twice", "east").await;
+    cluster[0].http.delete("tasks/deleted").await.ok();
+    cluster.restart(2).await;
+
+    let east = &cluster[0];
+    let advice = until("the alert", 3 * LIMIT, async || {
+        let alerts = east.http.get("/v1/alerts").await.ok();
+        let alert = alerts["alerts"].as_array().unwrap().iter().find(|alert| alert["kind"] == "task_result_lost");
+        alert.map(|alert| alert["advice"].as_str().unwrap().to_owned()).ok_or(alerts.to_string())
+    })
+    .await;
+    let command = shlex::split(advice.split('`').nth(1).unwrap()).unwrap();
+    let lost = east.cli(&Vec::from_iter(command[1..].iter().map(String::as_str))).await.ok().to_owned();
+    assert!(lost.starts_with("tasks/deleted") && lost.contains(r#""result":"west""#), "{lost}");
+    assert_eq!(lost.lines().count(), 1, "{lost}");
+
+    cluster.agree().await;
+    let tasks = east.cli(&["task", "ls"]).await.ok().to_owned();
+    let repeated = Vec::from_iter(tasks.lines().filter(|row| row.contains("ran 2 times")));
+    assert!(matches!(repeated[..], [row] if row.starts_with("twice")), "{tasks}");
+}
+
 #[tokio::test]
 async fn a_crashed_worker_leaves_no_record_in_a_healthy_cluster() {
     let cluster = Cluster::start(1).await;
