@@ -14,8 +14,10 @@ use folkmoot_terminal::output::Output;
 use super::alerts::Alerts;
 use super::causal::Causal;
 use super::fault::{Roles, name};
+use super::fit::Fit;
 use super::fleet::Fleet;
 use super::journal::Journal;
+use super::locks::Locks;
 use super::machine::MachineLoad;
 use super::network::Network;
 use super::round::Trial;
@@ -43,7 +45,8 @@ pub(super) const RETENTIONS: [&str; 7] = [
 /// The nodes have the default settings, except that most retentions end within ten minutes, and that they flush their
 /// stores more often. One member is off, two are behind NAT, and one has a link of 1 Mbit/s. In each round, a host
 /// crashes, restarts or is replaced, the network splits, and all ephemeral hosts are replaced. The load is a cluster
-/// trace, with supervised VMs, workers, merges and discovery. Further clients check causal order meanwhile.
+/// trace, with supervised VMs, workers, offline tasks, a lock, merges and discovery. Further clients check causal order
+/// meanwhile.
 ///
 /// The command needs root, iproute2 and nftables. It prints each violation at once, and goes on. It writes the page
 /// DIR/trial.md after each round, and after Ctrl-C. The exit code is 9 if a check fails.
@@ -85,8 +88,8 @@ impl TrialArgs {
     }
 
     /// A partition lasts a quarter of a round. This lease ends early enough for a takeover in that time.
-    fn lease(&self) -> String {
-        format!("--lease={}s", (self.round_seconds / 10).clamp(3, 30))
+    pub(super) fn lease(&self) -> Duration {
+        Duration::from_secs((self.round_seconds / 10).clamp(3, 30))
     }
 }
 
@@ -95,6 +98,7 @@ pub async fn trial(args: &TrialArgs, output: Output) -> Result<(), Error> {
     let ended = until_signal(trial.run()).await;
     let state = ended.as_ref().map_or_else(|error| format!("ended early: {error}"), |()| "is complete".to_owned());
     trial.vms.read_starts(&trial.journal);
+    trial.fit.read_starts(&trial.journal);
     trial.fleet.check_logs(&trial.journal);
     trial.journal.note(&format!("the trial {state}"));
     let page = report::write(&trial, &state)?;
@@ -125,7 +129,9 @@ fn build(args: &TrialArgs, output: Output) -> Result<Trial<'_>, Error> {
         ..Plan::default()
     };
     let vms = Vms::new(&out, roles)?;
-    let jobs = [vms.supervisors(&args.lease()), tasks::workers(roles, &args.lease())].concat();
+    let fit = Fit::new(&out, roles)?;
+    let lease = format!("--lease={}s", args.lease().as_secs());
+    let jobs = [vms.supervisors(&lease), tasks::workers(roles, &lease), fit.workers(&lease)].concat();
     Ok(Trial {
         args,
         profile: args.program.is_none().then(|| profile(output)),
@@ -136,8 +142,10 @@ fn build(args: &TrialArgs, output: Output) -> Result<Trial<'_>, Error> {
         alerts: Alerts::default(),
         causal: RefCell::new(Causal::new(roles)),
         tasks: Tasks::default(),
+        locks: Locks::default(),
         writes,
         vms,
+        fit,
     })
 }
 

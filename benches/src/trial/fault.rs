@@ -40,6 +40,11 @@ impl Roles {
         [self.members - 3, self.members - 2]
     }
 
+    /// The hosts that run `queue work`.
+    pub fn workers(self) -> [usize; 3] {
+        [1, self.thin(), self.behind_nat()[0]]
+    }
+
     pub fn off(self) -> usize {
         self.members - 1
     }
@@ -100,6 +105,12 @@ impl Fault {
     /// The hosts that `host` can reach, including itself. The list is empty for a host that is down.
     pub fn side_of(&self, host: usize) -> &[usize] {
         self.sides.iter().find(|side| side.contains(&host)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Each host of a side once. The `turn` chooses the first.
+    pub fn in_turn(&self, side: usize, turn: usize) -> impl Iterator<Item = usize> {
+        let hosts = &self.sides[side];
+        hosts.iter().copied().cycle().skip(turn).take(hosts.len())
     }
 
     pub fn voters_reached(&self, host: usize) -> usize {

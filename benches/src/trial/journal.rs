@@ -24,18 +24,26 @@ pub enum Oracle {
     Causal,
     Vms,
     Alerts,
+    Offline,
+    Reports,
+    Fit,
+    Locks,
     Tasks,
     Discovery,
     Operation,
 }
 
 /// The claim of each [`Oracle`], in their order, and what it counts.
-const CLAIMS: [(&str, &str); 8] = [
+const CLAIMS: [(&str, &str); 12] = [
     ("nothing acknowledged is lost", "copies of documents"),
     ("each merge is right", "copies of merges"),
     ("causal order holds", "lists"),
     ("no VM runs twice", "starts"),
     ("each alert has a cause", "alerts"),
+    ("offline tasks are done and settled", "reports without a quorum"),
+    ("no report without a quorum is lost", "reports on ordinary tasks"),
+    ("no host is overbooked", "starts beside other tasks"),
+    ("each holder of a lock sees the earlier writes", "reads at another host"),
     ("each task is done", "tasks"),
     ("discovery follows the faults", "answers"),
     ("hosts and VMs come back, and no process fails", "steps"),

@@ -6,7 +6,7 @@ use super::command::RETENTIONS;
 use super::fault::{name, names};
 use super::journal::Verdict;
 use super::round::Trial;
-use super::samples::{DATA, DISK, MEMORY, PROCESSOR, Sample, Samples, TRAFFIC, TrialMeasure};
+use super::samples::{DATA, DISK, DISK_KINDS, MEMORY, PROCESSOR, Sample, Samples, TRAFFIC, TrialMeasure};
 use crate::page::Page;
 use crate::plot::{Axis, Lines, short};
 
@@ -63,8 +63,23 @@ pub fn write(trial: &Trial, state: &str) -> Result<Page, Error> {
     for (measure, plot) in measures.iter().zip(&plots) {
         page.lines(measure.id, plot)?;
     }
+    write_disk_kinds(&mut page, samples)?;
     page.save()?;
     Ok(page)
+}
+
+fn write_disk_kinds(page: &mut Page, samples: &Samples) -> Result<(), Error> {
+    page.heading("Disk space by kind of file");
+    let mut series = Vec::new();
+    let mut rows = Vec::new();
+    for kind in DISK_KINDS {
+        let medians = points(&samples.of(kind), &median_of_all);
+        rows.push(growth(kind, "median", &medians));
+        series.push((kind.title.to_owned(), medians));
+    }
+    page.table(&["files", "node", "middle third", "last third", "result"], &rows);
+    let title = "Disk space by kind of file, median";
+    page.lines("disk-kinds", &Lines { title, x: Axis::Linear("minutes"), y: Axis::Linear(DISK.unit), series })
 }
 
 fn check(verdict: &Verdict) -> Vec<String> {
@@ -79,16 +94,22 @@ fn check(verdict: &Verdict) -> Vec<String> {
 
 fn plot(samples: &Samples, measure: TrialMeasure) -> Lines<'static> {
     let taken = samples.of(measure);
-    let line = |name: &str, value: &dyn Fn(&Sample) -> Option<f64>| {
-        (name.to_owned(), taken.iter().filter_map(|sample| Some((sample.minute, value(sample)?))).collect())
-    };
+    let line = |name: &str, value: &dyn Fn(&Sample) -> Option<f64>| (name.to_owned(), points(&taken, value));
     let steady = |it: &Sample| median(it.hosts.iter().filter(|(host, _)| samples.is_steady(**host)).map(|it| *it.1));
     let series = vec![
         line("highest", &|sample| sample.hosts.values().copied().reduce(f64::max)),
-        line("median", &|sample| median(sample.hosts.values().copied())),
+        line("median", &median_of_all),
         line("median, never restarted", &steady),
     ];
     Lines { title: measure.title, x: Axis::Linear("minutes"), y: Axis::Linear(measure.unit), series }
+}
+
+fn points(taken: &[Sample], value: &dyn Fn(&Sample) -> Option<f64>) -> Vec<(f64, f64)> {
+    taken.iter().filter_map(|sample| Some((sample.minute, value(sample)?))).collect()
+}
+
+fn median_of_all(sample: &Sample) -> Option<f64> {
+    median(sample.hosts.values().copied())
 }
 
 fn growth(measure: TrialMeasure, nodes: &str, points: &[(f64, f64)]) -> Vec<String> {

@@ -3,7 +3,7 @@
 //! | share of the round | what happens |
 //! |---|---|
 //! | 5 % | the load begins, and a host goes down |
-//! | 25 % | the network is split |
+//! | 25 % | the network is split, at least until each side has done its offline tasks |
 //! | 5 % | the network is whole. Then the host returns |
 //! | 30 % | the load goes on without a fault |
 //! | 15 % | the load pauses, and the oracles read the nodes |
@@ -25,12 +25,16 @@ use super::alerts::Alerts;
 use super::causal::{self, Causal, CausalLoad};
 use super::command::TrialArgs;
 use super::fault::{Fault, Outage, name, names};
+use super::fit::{self, Fit};
 use super::fleet::Fleet;
+use super::held::{self, HeldTasks};
 use super::journal::{Journal, Oracle, retry, wall_ms};
+use super::locks::{self, Locks};
 use super::machine::MachineLoad;
 use super::merges::{self, Merge};
+use super::offline::{self, OfflineTasks};
 use super::samples::Samples;
-use super::tasks::{QUEUE, Tasks};
+use super::tasks::{self, Tasks};
 use super::vms::Vms;
 use super::writes::Writes;
 use super::{discovery, report};
@@ -38,6 +42,8 @@ use super::{discovery, report};
 /// The number of hosts that send their part of the trace in each second.
 const BATCHES_PER_S: usize = 3;
 const TASK_EVERY_S: usize = 4;
+/// The time between two bursts of tasks that need resources.
+const BURST_EVERY_S: usize = 16;
 const SAMPLES_PER_ROUND: u32 = 15;
 /// The number of nodes whose documents are read at the same time. More would starve the other nodes.
 const READERS_MAX: usize = 2;
@@ -56,6 +62,15 @@ pub struct Trial<'a> {
     pub writes: Writes,
     pub tasks: Tasks,
     pub vms: Vms,
+    pub fit: Fit,
+    pub locks: Locks,
+}
+
+/// The work that a round prepares before its fault, does in its partition, and checks after the heal.
+struct SplitWork {
+    merges: Vec<Merge>,
+    offline: OfflineTasks,
+    held: HeldTasks,
 }
 
 impl Trial<'_> {
@@ -81,11 +96,16 @@ impl Trial<'_> {
         let Self { fleet, journal, vms, .. } = self;
         journal.note(&format!("starting {} nodes", fleet.roles.members));
         fleet.form(journal).await?;
-        journal.note("creating the VMs, the queue and the instances");
+        journal.note("creating the VMs, the queues and the instances");
         merges::declare(&fleet.clients[0]).await?;
         causal::declare(&fleet.clients[0]).await?;
+        locks::declare(&fleet.clients[0]).await?;
         vms.create(fleet).await?;
-        fleet.run(0, &format!("queue set {QUEUE} --retention {}s", self.args.round().as_secs() * 2 + 300)).await?;
+        let kept_s = self.args.round().as_secs() * 2 + 300;
+        for queue in [tasks::QUEUE, fit::QUEUE, offline::QUEUE, held::QUEUE] {
+            fleet.run(0, &format!("queue set {queue} --retention {kept_s}s")).await?;
+        }
+        journal.wait_for(async || self.fit.declare_capacity(fleet).await).await?;
         let all: Vec<usize> = (0..fleet.roles.members).collect();
         for host in &all {
             journal.wait_for(async || discovery::register(fleet, *host).await).await?;
@@ -119,6 +139,7 @@ impl Trial<'_> {
         let Self { fleet, journal, .. } = self;
         fleet.check_processes(journal).await;
         self.vms.read_starts(journal);
+        self.fit.read_starts(journal);
         self.samples.measure_sizes(fleet, journal);
         for host in fleet.roles.active().filter(|host| fleet.runs(*host)) {
             self.alerts.poll(fleet, host, journal).await;
@@ -139,17 +160,13 @@ impl Trial<'_> {
         };
         journal.note(&format!("round {} of {}; the voters are {}", round + 1, self.args.rounds, names(&voters)));
         let fault = Fault::of_round(round, fleet.roles, voters, &self.vms.owners());
-        let mut merges = merges::plan(round, &fault);
-        join_all(merges.iter_mut().map(|merge| async move {
-            journal.settle(Oracle::Operation, async || merge.prepare(fleet).await.map(|()| 1)).await;
-        }))
-        .await;
+        let mut work = Box::pin(self.prepare_work(round, &fault)).await;
         let spared = Cell::new(Some(fault.down));
         let is_over = Cell::new(false);
         let faults = async {
             journal.step(self.take_down(&fault, round).await);
             until(5).await;
-            self.split(&fault, &mut merges, start + length * 30 / 100).await;
+            Box::pin(self.split(&fault, &mut work, start + length * 30 / 100)).await;
             until(35).await;
             self.bring_back().await;
             spared.set(None);
@@ -163,13 +180,29 @@ impl Trial<'_> {
                 self.replace_ephemeral(host, round).await;
             }
         };
-        let load = async { tokio::join!(faults, churn, self.load(&spared, &is_over)) };
+        let holders = self.locks.load(fleet, &fault, length, &is_over, journal);
+        let load = Box::pin(async { tokio::join!(faults, churn, self.load(&spared, &is_over), holders) });
         // The session tokens of the trace would wait forever for a write that is lost with the disk of its host.
         let may_write = &|host| spared.get() != Some(host);
         CausalLoad { causal: &self.causal, fleet, journal, fault: &fault, may_write }.run(length, load).await;
-        self.check(&fault, &merges, round).await;
+        Box::pin(self.check(&fault, &work, round)).await;
         until(80).await;
         self.samples.measure_idle(fleet, length / 5, journal).await;
+    }
+
+    async fn prepare_work(&self, round: usize, fault: &Fault) -> SplitWork {
+        let Self { fleet, journal, .. } = self;
+        let mut merges = merges::plan(round, fault);
+        join_all(merges.iter_mut().map(|merge| async move {
+            journal.settle(Oracle::Operation, async || merge.prepare(fleet).await.map(|()| 1)).await;
+        }))
+        .await;
+        let offline = OfflineTasks::plan(round, fault);
+        journal.step(offline.prepare(fleet, journal).await);
+        // These come last, so that their leases still run when the partition begins.
+        let mut held = HeldTasks::new(self.args.lease());
+        journal.step(held.prepare(round, fault, fleet, journal).await);
+        SplitWork { merges, offline, held }
     }
 
     /// Sends the trace and the tasks through all hosts in turn. The host `spared` may be killed at any time, which
@@ -186,15 +219,23 @@ impl Trial<'_> {
             let hosts: Vec<usize> = turns.by_ref().take(BATCHES_PER_S).filter(is_up).collect();
             join_all(hosts.iter().map(|host| self.writes.send(fleet, *host, "local", journal))).await;
             if let Some(host) = hosts.first().filter(|_| second % TASK_EVERY_S == 0) {
-                self.tasks.push(&fleet.clients[*host], second, journal).await;
+                self.tasks.push(&fleet.clients[*host], tasks::plain(second), journal).await;
+            }
+            // The burst goes to the node of its own host, so that it also arrives in a partition.
+            if second % BURST_EVERY_S == 0
+                && let Some((host, burst)) = self.fit.next_burst(is_up)
+            {
+                join_all(burst.map(|task| self.tasks.push(&fleet.clients[host], task, journal))).await;
             }
         }
     }
 
-    /// The host acknowledges a batch just before it goes down, with the weakest durability that must survive.
+    /// Just before it goes down, the host acknowledges a write under the lock, and a batch with the weakest durability
+    /// that must survive.
     async fn take_down(&self, fault: &Fault, round: usize) -> Result<(), Error> {
         let Self { fleet, journal, writes, .. } = self;
         let host = fault.down;
+        journal.settle(Oracle::Operation, async || self.locks.hold(fleet, host, host, journal).await).await;
         // The node forgets its alerts when it ends.
         self.alerts.poll(fleet, host, journal).await;
         self.alerts.on_fault(fault);
@@ -233,12 +274,24 @@ impl Trial<'_> {
         Ok(self.fleet.clients[host].get("/readyz").await.map(|_| 1)?)
     }
 
-    /// The partition lasts at least until `end`, and until discovery and the VMs have followed it.
-    async fn split(&self, fault: &Fault, merges: &mut [Merge], end: Instant) {
-        let Self { fleet, journal, vms, .. } = self;
+    /// The partition lasts at least until `end`, and until both sides have done their work.
+    async fn split(&self, fault: &Fault, work: &mut SplitWork, end: Instant) {
+        let Self { fleet, journal, .. } = self;
         journal.step(fleet.isolate(&[&[fault.down], &fault.sides[0]]).await);
         journal.note(&format!("a partition cuts off {}", names(&fault.sides[0])));
         journal.count("faults: partition", 1);
+        tokio::join!(
+            self.diverge(fault, &mut work.merges, end),
+            work.offline.work(fleet, journal),
+            work.held.work(fleet, journal),
+        );
+        journal.step(fleet.isolate(&[&[fault.down]]).await);
+        journal.note("the partition ends");
+    }
+
+    /// Writes on both sides. From `end` on, it waits until discovery and the VMs have followed the partition.
+    async fn diverge(&self, fault: &Fault, merges: &mut [Merge], end: Instant) {
+        let Self { fleet, journal, vms, .. } = self;
         // Meanwhile, each side finds new paths for its gossip.
         sleep(end.saturating_duration_since(Instant::now()) / 3).await;
         join_all(merges.iter_mut().map(|merge| async move { journal.step(merge.diverge(fleet).await) })).await;
@@ -256,8 +309,6 @@ impl Trial<'_> {
             join_all(fault.sides.concat().into_iter().map(discover)),
             journal.settle(Oracle::Operation, async || vms.check_running(|host| fault.has_quorum(host), journal)),
         );
-        journal.step(fleet.isolate(&[&[fault.down]]).await);
-        journal.note("the partition ends");
     }
 
     /// Starts the host that went down, and any host whose processes have failed.
@@ -273,8 +324,9 @@ impl Trial<'_> {
         self.alerts.on_repair();
     }
 
-    async fn check(&self, fault: &Fault, merges: &[Merge], round: usize) {
+    async fn check(&self, fault: &Fault, work: &SplitWork, round: usize) {
         let Self { fleet, journal, vms, .. } = self;
+        let SplitWork { merges, offline, held } = work;
         let start = Instant::now();
         let running = &fleet.process_ids().into_keys().collect::<Vec<_>>();
         let serving = &Vec::from_iter(fleet.roles.active().filter(|host| fleet.runs(*host)));
@@ -285,10 +337,14 @@ impl Trial<'_> {
             )
         };
         let witness = fault.sides[round % 2][0];
+        let of_each_part = &[fault.down, fault.sides[0][0], fault.sides[1][0]];
         tokio::join!(
             join_all(running.iter().copied().map(check_node)),
             self.check_writes([fault.down, witness]),
             self.tasks.check(&fleet.clients[witness], journal),
+            journal.settle(Oracle::Offline, async || offline.reports.check(fleet, of_each_part).await),
+            journal.settle(Oracle::Reports, async || held.reports.check(fleet, of_each_part).await),
+            journal.settle(Oracle::Operation, async || self.locks.hold(fleet, witness, fault.down, journal).await),
             journal.settle(Oracle::Operation, async || vms.check_running(|_| true, journal)),
         );
         let violations: usize = journal.verdicts().iter().map(|verdict| verdict.violations).sum();

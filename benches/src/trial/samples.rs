@@ -29,6 +29,14 @@ pub const TRAFFIC: TrialMeasure = TrialMeasure { id: "idle-traffic", title: "Idl
 pub const PROCESSOR: TrialMeasure =
     TrialMeasure { id: "idle-processor", title: "Idle processor time", unit: "% of a core" };
 pub const DATA: TrialMeasure = TrialMeasure { id: "data", title: "Size of the documents", unit: "MB" };
+/// The parts of [`DISK`], in the order of [`disk_bytes_by_kind`].
+pub const DISK_KINDS: [TrialMeasure; 5] = [
+    TrialMeasure { id: "disk-store", title: "store", unit: "MB" },
+    TrialMeasure { id: "disk-log", title: "log", unit: "MB" },
+    TrialMeasure { id: "disk-history", title: "history", unit: "MB" },
+    TrialMeasure { id: "disk-checkpoints", title: "checkpoints", unit: "MB" },
+    TrialMeasure { id: "disk-other", title: "other files", unit: "MB" },
+];
 
 #[derive(Debug, Clone, Serialize)]
 pub struct Sample {
@@ -58,7 +66,11 @@ impl Samples {
             ids.iter().filter_map(|(host, id)| Some((*host, allocated_bytes(*id)? as f64 / 1e6))),
             journal,
         );
-        self.add(DISK, ids.keys().map(|host| (*host, disk_bytes(&fleet.data(*host)) as f64 / 1e6)), journal);
+        let disks = Vec::from_iter(ids.keys().map(|host| (*host, disk_bytes_by_kind(&fleet.data(*host)))));
+        self.add(DISK, disks.iter().map(|(host, kinds)| (*host, kinds.iter().sum::<u64>() as f64 / 1e6)), journal);
+        for (index, kind) in DISK_KINDS.into_iter().enumerate() {
+            self.add(kind, disks.iter().map(|(host, kinds)| (*host, kinds[index] as f64 / 1e6)), journal);
+        }
     }
 
     /// Measures rates for the time `length`. The trial must not write meanwhile.
@@ -102,4 +114,11 @@ impl Samples {
     pub fn is_steady(&self, host: usize) -> bool {
         self.steady.borrow().as_ref().is_some_and(|ids| ids.contains_key(&host))
     }
+}
+
+/// The log is inside the directory of the store. A node writes meanwhile, so a part can seem larger than its whole.
+fn disk_bytes_by_kind(data: &Path) -> [u64; DISK_KINDS.len()] {
+    let [all, store, log, history, checkpoints] =
+        ["", "store", "store/log", "history", "checkpoints"].map(|dir| disk_bytes(&data.join(dir)));
+    [store.saturating_sub(log), log, history, checkpoints, all.saturating_sub(store + history + checkpoints)]
 }

@@ -1,12 +1,12 @@
-//! A queue with workers. Each acknowledged task must end as done, with the right result.
+//! Tasks for `queue work`. Each acknowledged task must end as done, with its payload as the result.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use folkmoot_client::Client;
+use folkmoot_contract::base::tasks::TaskSpec;
 use folkmoot_terminal::exit::Error;
-use reqwest::Method;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::fault::{Roles, name};
 use super::fleet::Job;
@@ -20,20 +20,25 @@ pub fn workers(roles: Roles, lease: &str) -> Vec<Job> {
         let arguments = ["queue", "work", QUEUE, lease, "--worker", &name(host), "--", "cat"];
         Job { host, arguments: arguments.map(String::from).to_vec() }
     };
-    [1, roles.thin(), roles.behind_nat()[0]].map(job).to_vec()
+    roles.workers().map(job).to_vec()
+}
+
+/// A task that needs no resources.
+pub fn plain(payload: usize) -> TaskSpec {
+    TaskSpec { queue: QUEUE.to_owned(), payload: payload.into(), ..TaskSpec::default() }
 }
 
 #[derive(Debug, Default)]
 pub struct Tasks {
     /// The payloads of the tasks of this round, by id.
-    pushed: RefCell<BTreeMap<String, usize>>,
+    pushed: RefCell<BTreeMap<String, Value>>,
 }
 
 impl Tasks {
-    pub async fn push(&self, client: &Client, payload: usize, journal: &Journal) {
-        match client.call::<Value>(Method::POST, &format!("/v1/queues/{QUEUE}"), &json!({ "payload": payload })).await {
+    pub async fn push(&self, client: &Client, spec: TaskSpec, journal: &Journal) {
+        match client.queues().push(&spec.queue, &spec).await {
             Ok(task) => {
-                self.pushed.borrow_mut().insert(task["id"].as_str().unwrap_or_default().to_owned(), payload);
+                self.pushed.borrow_mut().insert(task.id, spec.payload);
             }
             Err(error) if error.may_retry() => journal.count("tasks: refused for the moment", 1),
             Err(error) => journal.violation(Oracle::Operation, &format!("cannot push a task: {error}")),

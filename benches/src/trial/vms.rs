@@ -3,18 +3,17 @@
 //! The script locks a file for as long as it lives, as qemu locks its disk. So the kernel finds even the shortest
 //! overlap, and the oracle needs no clock and no answer of a node.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use folkmoot_lab::cluster::directory;
 use folkmoot_system::process::Process;
 use folkmoot_terminal::exit::Error;
 
 use super::fault::{Roles, host_of, name};
 use super::fleet::{Fleet, Job};
 use super::journal::{Journal, Oracle};
+use super::stand_in::StandIn;
 
 const STAND_IN: &str = r#"cd "$(dirname "$0")" || exit
 exec 9>> "$FOLKMOOT_VM.disk"
@@ -32,23 +31,19 @@ pub fn placements(roles: Roles) -> impl Iterator<Item = (String, [usize; 3])> {
 
 #[derive(Debug)]
 pub struct Vms {
-    dir: PathBuf,
+    stand_in: StandIn,
     roles: Roles,
-    starts_read: Cell<usize>,
     /// The host and the process id of each VM's last start.
     latest: RefCell<BTreeMap<String, (usize, String)>>,
 }
 
 impl Vms {
     pub fn new(out: &Path, roles: Roles) -> Result<Self, Error> {
-        let (dir, _) = directory(Some(out.join("vms")))?;
-        let written = fs::write(dir.join("stand-in.sh"), STAND_IN);
-        written.map_err(|error| Error::Failed(format!("cannot write to {}: {error}", dir.display())))?;
-        Ok(Self { dir, roles, starts_read: Cell::new(0), latest: RefCell::default() })
+        Ok(Self { stand_in: StandIn::new(out.join("vms"), STAND_IN)?, roles, latest: RefCell::default() })
     }
 
     pub fn supervisors(&self, lease: &str) -> Vec<Job> {
-        let script = self.dir.join("stand-in.sh").display().to_string();
+        let script = self.stand_in.script();
         let job = |vm: &str, host| {
             let arguments = ["vm", "run", vm, "--standby", lease, "--worker", &name(host), "--", "sh", &script];
             Job { host, arguments: arguments.map(String::from).to_vec() }
@@ -65,9 +60,7 @@ impl Vms {
 
     /// Judges the starts since the last call.
     pub fn read_starts(&self, journal: &Journal) {
-        let log = fs::read_to_string(self.dir.join("starts.log")).unwrap_or_default();
-        for line in log.split_inclusive('\n').skip(self.starts_read.get()).filter(|line| line.ends_with('\n')) {
-            self.starts_read.update(|read| read + 1);
+        for line in self.stand_in.new_starts() {
             if let [_, vm, worker, process, "alone", ..] = line.split(' ').collect::<Vec<_>>()[..]
                 && let Some(host) = host_of(worker).filter(|host| self.roles.active().contains(host))
             {
@@ -75,7 +68,7 @@ impl Vms {
                 journal.record(Oracle::Vms, Ok(1));
                 self.latest.borrow_mut().insert(vm.to_owned(), (host, process.to_owned()));
             } else {
-                journal.violation(Oracle::Vms, &format!("a VM started while its disk was in use: {}", line.trim()));
+                journal.violation(Oracle::Vms, &format!("a VM started while its disk was in use: {line}"));
             }
         }
     }

@@ -3,10 +3,12 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
+use tokio::time::sleep;
 
 use crate::harness::{RUNNING, program, run};
 
@@ -22,9 +24,23 @@ fn arguments(dir: &Path) -> Vec<String> {
     ["trial", "--nodes=7", "--round-seconds=6"].map(String::from).into_iter().chain(paths).collect()
 }
 
+async fn attempt(api: &str, command: &str) -> Output {
+    program().args(["--api", api]).args(command.split(' ')).output().await.unwrap()
+}
+
 async fn sabotage(api: &str, command: &str) {
-    let ended = program().args(["--api", api]).args(command.split(' ')).output().await.unwrap();
+    let ended = attempt(api, command).await;
     assert!(ended.status.success(), "{command}: {}", String::from_utf8_lossy(&ended.stderr));
+}
+
+/// Deleting a task needs a quorum, which takes a moment after a heal. If the node is down, a later round succeeds.
+async fn delete_first_task(api: &str, queue: &str, round: u32) {
+    for _ in 0..10 {
+        if attempt(api, &format!("rm tasks/{queue}-{round}-0 --force")).await.status.success() {
+            return;
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
 }
 
 #[tokio::test]
@@ -35,9 +51,9 @@ async fn a_tiny_trial_holds() {
     let ended = run(&arguments.iter().map(String::as_str).chain(["--rounds=1"]).collect::<Vec<_>>(), &[]).await;
     assert_eq!(ended.code, Some(0), "{}\n{}", ended.stdout, ended.stderr);
     let page = fs::read_to_string(dir.path().join("out/trial.md")).unwrap();
-    assert_eq!(page.matches("| held |").count(), 8, "{page}");
+    assert_eq!(page.matches("| held |").count(), 12, "{page}");
     assert!(page.contains("Load of the machine: on average"), "{page}");
-    for plot in ["machine", "memory", "disk", "idle-traffic"] {
+    for plot in ["machine", "memory", "disk", "disk-kinds", "idle-traffic"] {
         assert!(page.contains(&format!("(trial/{plot}.svg)")), "{page}");
         assert!(dir.path().join(format!("out/trial/{plot}.svg")).exists());
     }
@@ -72,6 +88,10 @@ async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
         &format!("schema put stock {}", schema.display()),
         "service add stray --port 1 --ttl 1s",
         r#"put causes/node-2-a {"number":1000000}"#,
+        // The nodes hand out more than the hosts have.
+        "worker update node-2 --cpus 64 --memory-mb 65536 --resource gpus=64",
+        "worker update node-3 --cpus 64 --memory-mb 65536 --resource gpus=64",
+        "worker update node-4 --cpus 64 --memory-mb 65536 --resource gpus=64",
     ] {
         sabotage(&api, command).await;
     }
@@ -85,15 +105,28 @@ async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
         ("causal order holds", "an older state than before"),
         ("no VM runs twice", " twice"),
         ("each alert has a cause", "stray"),
+        ("offline tasks are done and settled", " is lost"),
+        ("no report without a quorum is lost", " is lost"),
+        ("no host is overbooked", "of its 4 GPUs"),
+        ("each holder of a lock sees the earlier writes", "misses the write"),
     ];
     let mut missing = expected.to_vec();
+    let mut round = 0;
     while !missing.is_empty() {
         let line = lines.next().unwrap_or_else(|| panic!("the trial did not report {missing:?}"));
         missing.retain(|(claim, detail)| !line.split_once(claim).is_some_and(|(_, rest)| rest.contains(detail)));
+        round += u32::from(line.contains("; the voters are"));
+        // Two tasks vanish between their reports and the check.
+        if line.contains("the partition ends") {
+            kill_process(id, Signal::STOP).unwrap();
+            tokio::join!(delete_first_task(&api, "offline", round), delete_first_task(&api, "held", round));
+            kill_process(id, Signal::CONT).unwrap();
+        }
         // Between two rounds, the writes of the hosts vanish. The session has read them, and has written since.
         if line.contains("the checks took") {
             kill_process(id, Signal::STOP).unwrap();
             sabotage(&api, "rm causes/node-* --force").await;
+            attempt(&api, "rm locked/ledger --force").await;
             kill_process(id, Signal::CONT).unwrap();
         }
     }
