@@ -1,5 +1,6 @@
 //! The tests of the Python package.
 
+use std::path::Path;
 use std::process::Command;
 
 use crate::harness::{Cluster, program};
@@ -33,14 +34,27 @@ async fn the_wheel_alone_runs_its_readme_three_agents_and_its_fixture() {
     passes(Command::new("bash").arg("packaging/checks/wheel").arg(program().get_program())).await;
 }
 
+#[tokio::test]
+#[ignore = "needs Python and the packages of .ci/install"]
+async fn agents_on_laptops_go_offline_crash_and_end_with_the_same_state() {
+    let agent = Path::new(env!("CARGO_BIN_EXE_folkmoot")).with_file_name("examples/laptop");
+    assert!(agent.exists(), "first build the Rust agent, with `cargo test --no-run` or `cargo build --example laptop`");
+    passes(python().arg("examples/laptops/trip.py").arg(agent)).await;
+}
+
 pub(super) fn file(name: &str) -> String {
     format!("clients/python/tests/test_{name}.py")
 }
 
 pub(super) fn pytest() -> Command {
+    let mut command = python();
+    command.args(["-m", "pytest", "--quiet", "-p", "no:cacheprovider"]);
+    command
+}
+
+fn python() -> Command {
     let mut command = Command::new("python3");
-    command.args(["-B", "-m", "pytest", "--quiet", "-p", "no:cacheprovider"]);
-    command.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/clients/python"));
+    command.arg("-B").env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/clients/python"));
     command
 }
 
