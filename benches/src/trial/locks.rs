@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::fault::{Fault, name};
 use super::fleet::Fleet;
-use super::journal::{Journal, Oracle};
+use super::journal::{Journal, Oracle, retry};
 
 const LOCK: &str = "ledger";
 const COLLECTION: &str = "locked";
@@ -57,8 +57,14 @@ impl Locks {
         }
     }
 
+    /// Holds the lock once, while no fault is in the way.
+    pub async fn hold_surely(&self, fleet: &Fleet, host: usize, reader: usize, journal: &Journal) {
+        let held = retry(journal.settle, async || self.hold(fleet, host, reader, journal).await).await;
+        journal.step(held.map_err(|error| Error::Failed(format!("{} cannot use the lock: {error}", name(host)))));
+    }
+
     /// Takes the lock at `host`, reads there and at `reader`, writes at `host`, and releases the lock.
-    pub async fn hold(&self, fleet: &Fleet, host: usize, reader: usize, journal: &Journal) -> Result<usize, Error> {
+    async fn hold(&self, fleet: &Fleet, host: usize, reader: usize, journal: &Journal) -> Result<(), Error> {
         let client = &fleet.clients[host];
         let request = LockRequest { holder: name(host), lease_ms: LEASE_MS, wait_ms: WAIT_MS, request: None };
         let grant: LockGrant = client.call(Method::POST, &format!("/v1/locks/{LOCK}"), &request).await?;
@@ -77,7 +83,7 @@ impl Locks {
         let released = client.locks().release_and_dismiss_warning(LOCK, grant.token).await;
         worked?;
         released?;
-        Ok(1)
+        Ok(())
     }
 
     /// A node that lags may refuse the read, but must not show an older value.

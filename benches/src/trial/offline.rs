@@ -61,15 +61,22 @@ impl OfflineTasks {
         journal.count("offline tasks that were done twice", self.reports.done_twice());
     }
 
+    /// A node that lags refuses claims, which does not matter once the tasks are done.
     async fn drain(&self, client: &Client, host: usize, awaited: &[String]) -> Result<(), Error> {
-        while let QueueClaim::Claimed(claim) = claim_next(client, host).await? {
-            self.reports.complete(client, &claim).await?;
-        }
+        let worked = self.do_ready_tasks(client, host).await;
         for id in awaited {
             let state = client.tasks().get(id).await?.state;
             if state != TaskState::Done {
+                worked?;
                 return Err(Error::Oracle(format!("{id} is {state:?}")));
             }
+        }
+        Ok(())
+    }
+
+    async fn do_ready_tasks(&self, client: &Client, host: usize) -> Result<(), Error> {
+        while let QueueClaim::Claimed(claim) = claim_next(client, host).await? {
+            self.reports.complete(client, &claim).await?;
         }
         Ok(())
     }

@@ -235,7 +235,7 @@ impl Trial<'_> {
     async fn take_down(&self, fault: &Fault, round: usize) -> Result<(), Error> {
         let Self { fleet, journal, writes, .. } = self;
         let host = fault.down;
-        journal.settle(Oracle::Operation, async || self.locks.hold(fleet, host, host, journal).await).await;
+        self.locks.hold_surely(fleet, host, host, journal).await;
         // The node forgets its alerts when it ends.
         self.alerts.poll(fleet, host, journal).await;
         self.alerts.on_fault(fault);
@@ -344,7 +344,7 @@ impl Trial<'_> {
             self.tasks.check(&fleet.clients[witness], journal),
             journal.settle(Oracle::Offline, async || offline.reports.check(fleet, of_each_part).await),
             journal.settle(Oracle::Reports, async || held.reports.check(fleet, of_each_part).await),
-            journal.settle(Oracle::Operation, async || self.locks.hold(fleet, witness, fault.down, journal).await),
+            self.locks.hold_surely(fleet, witness, fault.down, journal),
             journal.settle(Oracle::Operation, async || vms.check_running(|_| true, journal)),
         );
         let violations: usize = journal.verdicts().iter().map(|verdict| verdict.violations).sum();
