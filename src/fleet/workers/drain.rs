@@ -39,7 +39,7 @@ pub enum Withheld {
     /// Only the node of the worker's host hands out its resources.
     #[error(
         "only the node `{node}` hands out tasks that need the resources of `{pool}`: let the worker use the node of \
-         its own host"
+         its own host, and give the workers of different hosts different names"
     )]
     OtherNode {
         /// The worker whose capacity counts.

@@ -152,7 +152,9 @@ impl Capacities {
 fn report_of(node: &DataNode, capacity: Capacity) -> contract::Capacity {
     let tasks = Amounts::from_iter(Tasks::of(node).0.with_index(|index| index.used_by_tasks(&capacity.worker)).0);
     let (placements, void) = capacity.placements();
-    let free = capacity.escrow.free().minus(&tasks);
+    let left = capacity.escrow.free().minus(&tasks);
+    // A resource that is used up is listed with 0, so that a program can look up each one that the worker has.
+    let free = capacity.escrow.limits.iter().map(|(resource, _)| (resource, left.get(resource))).collect();
     let used = capacity.used().plus(&tasks);
     let Capacity { worker, escrow, stale, .. } = capacity;
     let rights = escrow.rights.into_iter().map(|(replica, right)| (replica, right.amounts)).collect();

@@ -75,7 +75,7 @@ async fn the_workers_of_a_host_share_its_capacity_and_each_gets_the_best_task_th
     let capacity = http.get("/v1/capacity/node-0").await.ok();
     assert_eq!(
         [&capacity["tasks"], &capacity["used"], &capacity["free"]],
-        [&json!({ "cpus": 8 }), &json!({ "cpus": 8 }), &json!({})]
+        [&json!({ "cpus": 8 }), &json!({ "cpus": 8 }), &json!({ "cpus": 0 })]
     );
     assert!(cluster[0].cli(&["worker", "update", "ash", "--cpus", "8"]).await.stderr.contains("worker update node-0"));
 
