@@ -27,12 +27,18 @@ const RESENT_MAX: usize = 64;
 const BACKOFF_US: u64 = 10_000;
 /// An attempt starts at most `1 << AHEAD_MAX` rounds after the highest known round.
 const AHEAD_MAX: u32 = 10;
-/// A renewal that has lost twice gets an [urgent](Ballot::is_urgent) ballot, and other proposers then pause for this
-/// long, in µs. They would otherwise end the lease of a distant holder just by asking whether the lock is free. The
-/// pause covers a round trip to any place on earth.
+/// A holder's request that has lost twice gets an [urgent](Ballot::is_urgent) ballot, and other proposers then pause
+/// for this long, in µs. They would otherwise end the lease of a distant holder, or fail its writes, just by asking
+/// whether the lock is free. The pause covers a round trip to any place on earth.
 const PAUSE_US: u64 = 500_000;
 
 impl QueuedRequest {
+    /// True for the requests without which a holder loses its lock. A confirmation whose attempts have only run out of
+    /// time is waiting for its writes, so a pause of the others would not help it.
+    fn may_be_urgent(&self) -> bool {
+        self.is_renewal() || self.is_confirmation() && self.forwards.has_competitor
+    }
+
     /// Begins a pause if the ballot of another proposer is urgent, and is new to this request.
     fn give_way_if_urgent(&mut self, ballot: Ballot, now_us: u64) {
         if ballot.is_urgent() && ballot.round > self.gave_way.0 {
@@ -117,7 +123,7 @@ impl Consensus {
     }
 
     fn new_ballot(&self, running: &RunningRequest) -> Ballot {
-        if running.current.is_renewal() && running.attempts > 2 {
+        if running.current.may_be_urgent() && running.attempts > 2 {
             return Ballot { round: (self.round + URGENT_ROUNDS / 2).next_multiple_of(URGENT_ROUNDS), by: self.id };
         }
         // While this node waits to retry, a busy proposer advances by several rounds. So each attempt skips more rounds

@@ -26,7 +26,7 @@ impl Ballot {
         Self { round: round + u64::from(round.is_multiple_of(URGENT_ROUNDS)), by }
     }
 
-    /// True if the ballot asks other proposers to pause, because a lease is about to end.
+    /// True if the ballot asks other proposers to pause, because a holder is about to lose its lock.
     pub fn is_urgent(self) -> bool {
         self.round.is_multiple_of(URGENT_ROUNDS)
     }

@@ -59,6 +59,35 @@ fn a_write_that_never_arrives_holds_up_neither_a_renewal_nor_the_next_holder() {
     assert_eq!(lock.confirmed, ConfirmedWrites::default());
 }
 
+/// The holder has no vote, so it cannot be the deputy, and it is 100 ms away from the voters. One of them reads the
+/// lock again as soon as it has an answer.
+#[test]
+fn a_node_that_keeps_reading_a_lock_does_not_starve_the_writes_of_its_distant_holder() {
+    let mut world = settled(4);
+    let holder = (0..4).find(|node| !world.is_voter(*node)).unwrap();
+    let reader = (holder + 1) % 4;
+    let token = world.granted(holder, acquire(1));
+    world.drain_wires();
+    let mut read = world.ask_lock(reader, LockChange::Read);
+    world.drain_wires();
+    world.set(holder, "accounts/ada", "cents", 1);
+    let confirmation = world.ask_confirmation(holder, token, world.replica(holder).own_seq());
+    let mut step = 0;
+    while world.answer(holder, confirmation).is_none() {
+        step += 1;
+        if let Some(outcome) = world.answer(reader, read) {
+            outcome.unwrap();
+            read = world.ask_lock(reader, LockChange::Read);
+        }
+        let is_due = |from, to| (from != holder || step % 20 == 0) && (to != holder || step % 20 == 10);
+        for (from, to) in Vec::from_iter(world.wires.keys().copied()) {
+            while is_due(from, to) && world.deliver(from, to) {}
+        }
+        world.advance_time(10);
+    }
+    assert!(world.is_confirmed(holder, confirmation), "{:?}", world.answer(holder, confirmation));
+}
+
 #[test]
 fn a_recovery_of_the_majority_gives_up_the_confirmed_writes_that_are_lost() {
     let (mut world, _) = with_holder();
