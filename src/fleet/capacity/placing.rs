@@ -217,14 +217,16 @@ impl<H: Host> Capacities<H> {
         is_same: impl Fn(&Placed) -> bool,
     ) -> Result<Option<Placed>, CapacityError> {
         let find = |capacity: &Capacity| {
-            let is_so = |placed: &Placed| is_same(placed) && self.is_left_behind(placed);
+            let is_so =
+                |placed: &Placed| is_same(placed) && self.is_left_behind(placed) && !capacity.is_asked_to_drop(placed);
             capacity.placements().0.into_iter().find(is_so)
         };
-        let mut capacity = self.read(worker)?;
-        if find(&capacity).is_none() || !self.host.read_replica(|replica| replica.membership().has_quorum()) {
+        if find(&self.read(worker)?).is_none() || !self.host.read_replica(|replica| replica.membership().has_quorum()) {
             return Ok(None);
         }
         let (_, escrow) = self.decide(worker, |_, escrow| Ok(escrow.clone())).await?;
+        // A release may have arrived while the voters were asked.
+        let mut capacity = self.read(worker)?;
         capacity.escrow = escrow;
         Ok(find(&capacity))
     }
