@@ -7,6 +7,9 @@ import { ask, checkAccess, logIn, until, withFleet } from './fleet.js';
 
 const RULES = Array.from({ length: 100 }, (_, n) => ({ allow: true, from: '10.0.0.0/8', port: 1_000 + n }));
 const OPEN = { allow: true, from: '0.0.0.0/0', port: 22 };
+const ACL = RULES.map(({ port }, n) => ({ action: 'allow', port, proto: 'tcp', src: `10.0.${n}.0/24` }));
+const DENIED = { ...ACL[17], action: 'deny' };
+const WIDENED = { ...ACL[61], src: '0.0.0.0/1' };
 const FAMILY = '👨‍👩‍👧';
 const LONG_ID = 'customers/europe/production/frontend/replica-';
 const HOSTILE = 'a`b`c <img src=x> `d`';
@@ -41,6 +44,7 @@ await withFleet(2, async ({ nodes: [west, east], page, proxy, open }) => {
   await ask(west, 'PUT', 'schemas/fw', { fields: { rules: { type: 'contested', resolver: 'manual' } } });
   await ask(west, 'PUT', 'docs/fw/edge', { rules: RULES, image: image('1.0') });
   await ask(west, 'PUT', 'docs/apps/gone', { size: 1 });
+  for (const name of ['two', 'lost']) await ask(west, 'PUT', `docs/acl/${name}`, { rules: ACL, owner: 'ops' });
   await ask(west, 'PUT', 'docs/apps/nested', { env: { db: { port: 0 } } });
   await ask(west, 'PUT', 'docs/lists/a', { rules: RULES, image: image('1.0'), essay: essay('x'), name: 'a b' });
   await until('node-2 has the documents', () => ask(east, 'GET', 'docs/lists/a'));
@@ -49,12 +53,17 @@ await withFleet(2, async ({ nodes: [west, east], page, proxy, open }) => {
   for (const node of [west, east]) await until('the cut', async () => (await ask(node, 'GET', 'cluster')).partitioned);
   await patch(west, 'fw/edge', { rules: RULES.slice(1), image: image('west') });
   await ask(west, 'DELETE', 'docs/apps/gone');
+  await patch(west, 'acl/two', { rules: ACL.with(17, DENIED) });
+  await patch(west, 'acl/lost', { rules: ACL.with(50, { ...ACL[50], action: 'deny' }) });
+  await patch(west, 'acl/lost', { rules: ACL.with(50, { ...ACL[50], action: 'deny' }).with(17, DENIED) });
   await patch(west, 'apps/nested', { env: { db: { port: 1, host: 'only-west' } } });
   await ask(west, 'PUT', 'docs/notes/a`b`c', { text: HOSTILE });
   const writtenAt = Date.now();
   await until('the next millisecond', async () => Date.now() > writtenAt);
   await patch(east, 'fw/edge', { rules: RULES.toSpliced(90, 0, OPEN), image: image('east') });
   await patch(east, 'apps/gone', { size: 2 });
+  await patch(east, 'acl/two', { rules: ACL.with(61, WIDENED) });
+  await ask(east, 'DELETE', 'docs/acl/lost');
   await patch(east, 'apps/nested', { env: { db: { port: 2, user: 'only-east' } } });
   await ask(east, 'PUT', 'docs/notes/a`b`c', { text: 'one ` backtick' });
   await ask(west, 'DELETE', 'chaos/block');
@@ -126,6 +135,34 @@ await withFleet(2, async ({ nodes: [west, east], page, proxy, open }) => {
       await shows(page.getByRole('dialog'), 'web:1.1" → ', 'web:1.0', '::/0', `${JSON.stringify(OPEN)} → removed`);
       await checkPage('restore');
       await page.getByRole('button', { name: 'Cancel' }).click();
+    },
+
+    async 'a summary shortens a list by element, and never splices two rules into one'() {
+      const text = JSON.stringify;
+      const summary = (one, other) => `[…17 equal…,${text(one)},…43 equal…,${text(other)},…38 equal…]`;
+      const [denying, widening] = [summary(DENIED, ACL[61]), summary(ACL[17], WIDENED)];
+      await open('conflicts');
+      await shows(row('acl/two'), denying, widening);
+      await openConflict('acl/two', 'rules');
+      await shows(page.locator('p', { hasText: 'Readers see' }), widening);
+      for (const edit of await page.getByRole('button', { name: 'Edit to keep a value' }).all()) await edit.click();
+      await page.getByRole('button', { name: 'Keep the value of node-1' }).click();
+      await page.getByRole('dialog').getByRole('button', { name: 'Resolve' }).click();
+      await shows(page.getByRole('status').filter({ hasText: 'Resolved.' }), denying);
+    },
+
+    async 'the past blames no writer for undoing an edit that it never saw'() {
+      await open('changes?documents=fw/');
+      await page.getByText('can undo edits that its author never saw').waitFor();
+      await open('document?name=fw/edge');
+      await page.getByText(/concurrent with node-1.* can undo edits that the writer never saw/).waitFor();
+    },
+
+    async 'the edits that lost against a deletion are marked against the version before them'() {
+      await openConflict('acl/lost');
+      await shows(card('node-1 wrote'), 'differs from version', '"port":1017', '"port":1050');
+      assert.deepEqual(await marks(card('node-1 wrote')), ['deny', 'deny']);
+      await checkPage('lost-edit');
     },
 
     async 'lists show long ids whole'() {

@@ -29,7 +29,10 @@ export function ChangeList({ from, documents }) {
     Change: ({ change }) => badge(change),
     Fields: ({ fields }) => fieldChanges(fields, 3),
   };
-  return html`<${Listing} label="Changes" path="v1/changes" query=${{ from, documents, zone: ZONE }} columns=${columns}
+  return html`<p class="muted">
+      Each row shows what changed for readers. After concurrent writes, that can undo edits that its author never saw.
+    </p>
+    <${Listing} label="Changes" path="v1/changes" query=${{ from, documents, zone: ZONE }} columns=${columns}
     watch=${documents.replace(/^=|\*$/g, '')} pauseMs=${CHANGES_PAUSE_MS}
     note=${(page) => coverageNote(page.coverage)} none="No document has changed." />`;
 }

@@ -1,14 +1,18 @@
 // One conflict: its values side by side, and a way to keep one of them.
 
 import { useState } from '../vendor/hooks.js';
-import { request, TIMED_REFRESH_MS, useAnswer } from '../api.js';
+import { pathOf, request, TIMED_REFRESH_MS, useAnswer } from '../api.js';
 import { conflicts, nameOf } from '../live.js';
-import { link } from '../route.js';
+import { link, withQuery } from '../route.js';
 import { Action, editHint } from '../parts/action.js';
 import { excerpt, marked } from '../parts/diff.js';
+import { isObject } from '../parts/difference.js';
 import { KnowledgeConflict, isKnowledgeConflict, readers } from '../parts/statements.js';
 import { exactTime, operand } from '../parts/text.js';
 import { badge, code, documentLink, html, prose, shown } from '../parts/view.js';
+
+/** How many versions are searched for the one before a deletion and its concurrent edits. */
+const EARLIER_VERSIONS_MAX = 20;
 
 const valuesOf = (siblings) => siblings.map(({ value }) => value);
 
@@ -29,7 +33,7 @@ export function Conflict({ id = '' }) {
       ${' '}<a href=${link('conflicts')}>Show the other conflicts</a>
     </p>`;
   }
-  return shown(answer, (conflict) => conflict.class === 'deletion' ? deletion(conflict)
+  return shown(answer, (conflict) => conflict.class === 'deletion' ? html`<${Deletion} ...${conflict} />`
     : isKnowledgeConflict(conflict.document) ? html`
     <${KnowledgeConflict} ...${{ conflict, path }} onDone=${setResolved} />` : html`
     <div class="card">
@@ -52,9 +56,11 @@ export function Conflict({ id = '' }) {
 }
 
 /** The edits that lost against the deletion of their document. */
-function deletion({ id, document, status, why, siblings, deleted_by: deletions = [] }) {
+function Deletion({ id, document, status, why, siblings, deleted_by: deletions = [] }) {
+  const earlier = useVersionBefore(document, deletions[0], siblings);
+  const rivalsOf = (value) => (earlier?.fields ? [editedPart(earlier.fields, value)] : valuesOf(siblings));
   return html`<div class="card">
-      <h2>${document} ${badge(status)}</h2>
+      <h2>${documentLink(document)} ${badge(status)}</h2>
       <p>${prose(why)}</p>
       <p>
         If its name is free, ${code(`folkmoot conflicts undo ${operand(id)}`)} brings the document back with the edit.
@@ -69,9 +75,25 @@ function deletion({ id, document, status, why, siblings, deleted_by: deletions =
       </div>`}
       ${siblings.map(({ dot, replica, author, at, value }) => html`<div class="card" key=${dot}>
         ${head(`${nameOf(replica)} wrote`, author, at)}
-        ${marked(value, valuesOf(siblings))}
+        ${earlier?.fields && html`<p class="muted">The marks show what differs from version ${code(earlier.name)}.</p>`}
+        ${marked(value, rivalsOf(value))}
       </div>`)}
     </div>`;
+}
+
+/** The version from which both a deletion and its lost edits started, if the history has it. */
+function useVersionBefore(document, deletion, edits) {
+  const before = deletion && new Date(Math.min(deletion.at_ms, ...edits.map(({ at }) => at)) - 1).toISOString();
+  const path = withQuery(`v1/history/${pathOf(document)}`, { before, limit: EARLIER_VERSIONS_MAX });
+  const { data } = useAnswer(deletion && path);
+  return data?.items.find(({ concurrent_with: others = [] }) => !others.includes(nameOf(deletion.node)));
+}
+
+/** An edit has only the keys that it wrote, so the other keys of the old value are no difference. */
+function editedPart(old, edit) {
+  if (!isObject(old) || !isObject(edit)) return old;
+  const keys = Object.keys(edit).filter((key) => Object.hasOwn(old, key));
+  return Object.fromEntries(keys.map((key) => [key, editedPart(old[key], edit[key])]));
 }
 
 const head = (title, author, at) => html`<div class="card-head">

@@ -78,8 +78,10 @@ function origin(version) {
 }
 
 function Version({ version: { name, concurrent_with: others = [] } }) {
+  const merge = ` It was concurrent with ${names(others)}. It shows what readers got from the merge, which can undo`
+    + ' edits that the writer never saw.';
   return html`<p class="muted">
-    The name of this version is ${code(name)}.${others.length > 0 && ` It was concurrent with ${names(others)}.`}
+    The name of this version is ${code(name)}.${others.length > 0 && merge}
   </p>`;
 }
 

@@ -7,12 +7,14 @@ import { html } from './view.js';
 
 /**
  * How much of a value is shown at first, in characters. `context` is kept around each difference, and `plain` of a
- * value without differences. `marked` limits each difference, and `total` all of them.
+ * value without differences. `marked` limits each difference, and `total` all of them. A list or an
+ * object also keeps this many `neighbours` on each side of a member that differs.
  */
-const BLOCK = { context: 160, plain: 4_000, marked: Infinity, total: Infinity };
-const LINE = { context: 20, plain: 64, marked: 120, total: 320 };
+const BLOCK = { context: 160, neighbours: 2, plain: 4_000, marked: Infinity, total: Infinity };
+const LINE = { context: 20, neighbours: 0, plain: 64, marked: 120, total: 320 };
 /** Before a write, nobody should have to click to see a difference. */
 const PREVIEW = { ...LINE, plain: 4_000, marked: Infinity, total: Infinity };
+const WHOLE = { ...BLOCK, context: Infinity, plain: Infinity };
 const PREVIEWED_CHANGES_MAX = 500;
 
 /** Shows a value on several lines, and marks where it differs from any of the `rivals`. */
@@ -55,7 +57,9 @@ function Changes({ fields, max, limits }) {
 
 function Value({ value, rivals, limits, indent, isText }) {
   const [isWhole, setWhole] = useState(false);
-  const pieces = useMemo(() => (isText ? textPieces : piecesOf)(value, rivals, indent), [value, ...rivals]);
+  const pieces = useMemo(
+    () => (isText ? textPieces(value, rivals) : piecesOf(value, rivals, isWhole ? WHOLE : limits, indent)),
+    [isWhole, value, ...rivals]);
   const show = ({ text, differs, label }) => {
     if (!label) return differs ? html`<mark>${text}</mark>` : text;
     return html`<button class="more" title="Show the whole value" onClick=${() => setWhole(true)}>${label}</button>`;
@@ -67,30 +71,31 @@ function Value({ value, rivals, limits, indent, isText }) {
 /** Replaces parts of the pieces by `{ label }`. It never leaves out a difference without saying so. */
 function shortened(pieces, limits) {
   const { context, plain, marked, total } = limits;
-  if (pieces.length === 1 && !pieces[0].differs) return ends(pieces[0], plain, limits);
+  const shared = pieces.some(({ differs }) => differs) ? 2 * context : plain;
+  const startsDifference = pieces.map(({ differs }, index) => differs && !pieces[index - 1]?.differs);
   const shown = [];
   let length = 0;
   for (const [index, piece] of pieces.entries()) {
-    if (piece.differs && length > total) {
-      const count = pieces.slice(index).filter(({ differs }) => differs).length;
+    if (startsDifference[index] && length > total) {
+      const count = startsDifference.slice(index).filter(Boolean).length;
       return [...shown, { label: `… ${many(count, 'more difference')}` }];
     }
-    const parts = ends(piece, piece.differs ? marked : 2 * context, limits);
+    let parts = [piece];
+    if (piece.omitted) parts = [{ label: limits === BLOCK ? invitation(piece.omitted) : `…${piece.omitted}…` }];
+    else if (piece.isText) parts = ends(piece, piece.differs ? marked : shared, limits);
     length += parts.reduce((sum, { text = '' }) => sum + text.length, 0);
     shown.push(...parts);
   }
   return shown;
 }
 
-/** Keeps about `length` characters of a piece, half of them at each end. It cuts between lines if it can. */
+const invitation = (omitted) => `… ${omitted}: show the whole value …`;
+
+/** Keeps about `length` characters of a piece of text, half of them at each end. */
 function ends({ text, differs }, length, limits) {
   // A few characters are not worth a click.
   if (text.length <= 1.5 * length) return [{ text, differs }];
-  let [from, to] = [length / 2, text.length - length / 2].map((index) => letterAt(text, index).start);
-  const [lineEnd, lineStart] = [text.lastIndexOf('\n', from), text.indexOf('\n', to)];
-  if (lineEnd >= 0 && lineStart >= 0) [from, to] = [lineEnd + 1, lineStart];
-  const lines = text.slice(from, to).split('\n').length;
-  const amount = lines > 1 ? many(lines, 'more line') : many(to - from, 'more character');
-  const label = limits === BLOCK ? `… ${amount}: show the whole value …` : '…';
+  const [from, to] = [length / 2, text.length - length / 2].map((index) => letterAt(text, index).start);
+  const label = limits === BLOCK ? invitation(many(to - from, 'more character')) : '…';
   return [{ text: text.slice(0, from), differs }, { label }, { text: text.slice(to), differs }];
 }

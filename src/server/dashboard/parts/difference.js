@@ -1,7 +1,7 @@
 // Finds where values differ: objects by key, lists by element, and texts by word. `diff.js` shows the result.
 
 import { diffArrays } from '../vendor/jsdiff.js';
-import { letterAt } from './text.js';
+import { letterAt, number } from './text.js';
 
 /** A value up to this length stays on one line, and is compared as a whole in a list of changes. */
 const LINE_MAX = 80;
@@ -16,7 +16,7 @@ const INVISIBLE = /[[\p{Cf}\p{Z}]--[ \u200d]]/gv;
 export const isEqual = (one, other) => JSON.stringify(one) === JSON.stringify(other);
 const isShort = (value) => JSON.stringify(value).length <= LINE_MAX;
 /** An integer above 2^53 is an object too, but has no prototype. */
-const isObject = (value) => Boolean(value) && Object.getPrototypeOf(value) === Object.prototype;
+export const isObject = (value) => Boolean(value) && Object.getPrototypeOf(value) === Object.prototype;
 /** A key can have a name that every object inherits, such as `constructor`. */
 export const memberOf = (object, key) => (object && Object.hasOwn(object, key) ? object[key] : undefined);
 
@@ -47,10 +47,16 @@ export function smallestChanges(path, before, after) {
 }
 
 /**
- * Returns the JSON of a value as pieces `{ text, differs }`, which alternate between what it shares with all `rivals`
- * and what it does not. An empty piece stands where a rival has more. With an `indent`, long values get several lines.
+ * Returns the JSON of a value as pieces `{ text, differs, isText }`, which tell what it shares with all `rivals` and
+ * what it does not. An empty piece stands where a rival has more. With an `indent`, long values get several lines.
+ *
+ * Lists and objects are shortened to the `limits` by whole members, which a piece `{ omitted }` counts. Only a piece of
+ * one string (`isText`) may be cut further, because any other cut could splice two elements into a false one.
  */
-export const piecesOf = (value, rivals, indent) => joined(valuePieces(value, rivals, indent));
+export function piecesOf(value, rivals, limits, indent) {
+  const room = rivals.every((rival) => isEqual(rival, value)) ? limits.plain : limits.context;
+  return joined(valuePieces(value, rivals, { limits, indent, room }));
+}
 
 /** Like `piecesOf`, for a text without quotes. */
 export function textPieces(text, rivals) {
@@ -62,29 +68,32 @@ export function textPieces(text, rivals) {
     pieces.push({ text: text.slice(done, start) }, { text: own, differs: true });
     done = Math.max(done, end);
   }
-  return joined([...pieces, { text: text.slice(done) }]);
+  return joined([...pieces, { text: text.slice(done) }].map((piece) => ({ ...piece, isText: true })));
 }
 
-function valuePieces(value, allRivals, indent) {
+/** `layout.room` is the number of characters for a list or an object without differences. */
+function valuePieces(value, allRivals, layout) {
   const rivals = allRivals.filter((rival) => !isEqual(rival, value));
-  if (!rivals.length && (indent === undefined || isShort(value))) return [{ text: JSON.stringify(value) }];
+  if (!rivals.length && isShort(value)) return [{ text: JSON.stringify(value) }];
   const isAlike = (isKind) => isKind(value) && rivals.every(isKind);
-  if (isAlike(Array.isArray)) return listPieces(value, rivals, indent);
-  if (isAlike(isObject)) return objectPieces(value, rivals, indent);
+  const own = isShort(value) ? { ...layout, indent: undefined } : layout;
+  if (isAlike(Array.isArray)) return listPieces(value, rivals, own);
+  if (isAlike(isObject)) return objectPieces(value, rivals, own);
   if (isAlike((each) => typeof each === 'string')) {
     return [{ text: '"' }, ...textPieces(value, rivals).map(escaped), { text: '"' }];
   }
   if (!rivals.length) return [{ text: JSON.stringify(value) }];
-  return [{ text: valuePieces(value, [], indent).map(({ text }) => text).join(''), differs: true }];
+  const pieces = valuePieces(value, [], { ...layout, room: layout.limits.marked });
+  return pieces.map((piece) => ({ ...piece, differs: true }));
 }
 
 function escaped({ text, differs }) {
   const json = JSON.stringify(text).slice(1, -1);
   const escape = (letter) => `\\u{${letter.codePointAt(0).toString(16)}}`;
-  return { text: differs ? json.replace(INVISIBLE, escape) : json, differs };
+  return { text: differs ? json.replace(INVISIBLE, escape) : json, differs, isText: true };
 }
 
-function listPieces(list, rivals, indent) {
+function listPieces(list, rivals, layout) {
   const alignments = rivals.map((rival) => align(rival, list));
   function counterparts(index) {
     const sources = alignments.map(({ sources }) => sources[index]);
@@ -92,38 +101,69 @@ function listPieces(list, rivals, indent) {
   }
   const members = list.map((value, index) => ({ value, rivals: counterparts(index) }));
   const gaps = new Set(alignments.flatMap(({ removed }) => removed.map(({ at }) => at)));
-  return containerPieces('[]', members, gaps, isShort(list) ? undefined : indent);
+  return containerPieces('[]', members, gaps, layout);
 }
 
-function objectPieces(object, rivals, indent) {
+function objectPieces(object, rivals, layout) {
   const members = Object.entries(object)
     .map(([key, value]) => ({ key, value, rivals: rivals.map((rival) => memberOf(rival, key)) }));
   const lacksKeys = rivals.some((rival) => Object.keys(rival).some((key) => !Object.hasOwn(object, key)));
   const gaps = new Set(lacksKeys ? [members.length] : []);
-  return containerPieces('{}', members, gaps, isShort(object) ? undefined : indent);
+  return containerPieces('{}', members, gaps, layout);
 }
 
 /** `gaps` has the indexes of the members before which a rival has more. */
-function containerPieces([open, close], members, gaps, indent) {
+function containerPieces([open, close], members, gaps, layout) {
+  const { indent } = layout;
   const inner = indent === undefined ? undefined : `${indent}  `;
   const lineBreak = (indent) => (indent === undefined ? '' : `\n${indent}`);
   const gapAt = (index) => (gaps.has(index) ? [{ text: lineBreak(inner) }, { text: '', differs: true }] : []);
   const label = (key) => (key === undefined ? '' : `${JSON.stringify(key)}:${inner ? ' ' : ''}`);
-  const pieces = members.flatMap(({ key, value, rivals }, index) => [
+  const pieces = withOmissions(members, gaps, layout).flatMap(({ key, value, rivals, index, omitted }) => [
     { text: index > 0 ? ',' : '' },
     ...gapAt(index),
     { text: lineBreak(inner) },
-    { text: label(key), differs: rivals.includes(undefined) },
-    ...valuePieces(value, rivals, inner),
+    ...(omitted ? [{ omitted }] : [
+      { text: label(key), differs: rivals.includes(undefined) },
+      ...valuePieces(value, rivals, { ...layout, indent: inner }),
+    ]),
   ]);
   return [{ text: open }, ...pieces, ...gapAt(members.length), { text: `${lineBreak(indent)}${close}` }];
 }
 
+/**
+ * Gives each member its `index`, and replaces each long run of equal members by one `{ index, omitted }`. It keeps the
+ * differences with their neighbours. If there is no difference, it keeps the first members.
+ */
+function withOmissions(members, gaps, { limits: { context, neighbours }, room }) {
+  const differs = members.map(({ value, rivals }) => rivals.some((rival) => !isEqual(rival, value)));
+  const isPlain = gaps.size === 0 && !differs.includes(true);
+  const places = [...gaps].map((gap) => gap - 0.5).concat([...differs.keys()].filter((index) => differs[index]));
+  const near = new Set();
+  for (const place of places) {
+    for (let index = Math.ceil(place - neighbours); index <= place + neighbours; index++) near.add(index);
+  }
+  const lengthOf = ({ key = '', value }) => key.length + JSON.stringify(value).length + 1;
+  const runs = [];
+  let length = 0;
+  for (const [index, member] of members.entries()) {
+    const isKept = isPlain ? length < room : near.has(index);
+    if (runs.at(-1)?.isKept !== isKept || gaps.has(index)) runs.push({ isKept, start: length, members: [] });
+    length += lengthOf(member);
+    runs.at(-1).members.push({ ...member, index });
+    runs.at(-1).end = length;
+  }
+  // A few characters are not worth a click.
+  return runs.flatMap(({ isKept, start, end, members }) => (isKept || end - start <= 3 * context ? members
+    : [{ index: members[0].index, omitted: `${number(members.length)} ${isPlain ? 'more' : 'equal'}` }]));
+}
+
 function joined(pieces) {
   const all = [];
-  for (const { text, differs = false } of pieces) {
-    if (all.at(-1)?.differs === differs) all.at(-1).text += text;
-    else if (text || differs) all.push({ text, differs });
+  for (const { text = '', differs = false, isText = false, omitted } of pieces) {
+    const last = all.at(-1);
+    if (last && !last.omitted && !omitted && last.differs === differs && last.isText === isText) last.text += text;
+    else if (text || differs || omitted) all.push({ text, differs, isText, omitted });
   }
   return all;
 }
