@@ -105,7 +105,7 @@ exemptions! {
     LateMessage, "a message with a time to live comes after a later one", "fleet/messages.md",
         "So a message that has expired at one node may still be alive at another, and if you move there, you can get \
          it after a later one.";
-    ExpiredMessage, "a message with a time to live never arrives, however young it was", "fleet/messages.md",
+    ExpiredMessage, "a wrong clock ends the time to live of a message early", "fleet/messages.md",
         "If that clock is ahead, messages expire early.";
     LockKeptForWarning, "an unused lock stays, because its next holder must be warned", "limits.md",
         "The voters keep an unused lock while its next holder must be told that writes may be missing.";

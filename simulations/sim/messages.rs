@@ -138,7 +138,8 @@ impl Messages {
             .probes
             .reached_if(Probe::SenderMoved, continued.is_some_and(|(_, (writer, _))| writer != copy.1.0));
         self.senders.insert(client, (sender, copy.1));
-        self.history.sent.push(Sent { outgoing, id, sender, at_us: driver.world.now_us, copies: vec![copy] });
+        let (at_us, wall_ms) = (driver.world.now_us, driver.world.now(home).wall_ms);
+        self.history.sent.push(Sent { outgoing, id, sender, at_us, wall_ms, copies: vec![copy] });
     }
 
     /// Repeats the last message with a chosen id, as if its answer was lost.
@@ -182,6 +183,10 @@ impl Messages {
             world.probes.reached(if is_notice { Probe::DropNoticed } else { Probe::MessageReceived });
             *receiver = Receiver { position: position.to_string(), stored: None };
         }
+        if !page.more {
+            let all = Vec::from_iter(deliveries.iter().map(|(delivery, _)| *delivery));
+            verdict = verdict.and_then(|()| history.check_young(&inbox, &all, home, world));
+        }
         world.record_verdict(home, verdict);
         page.more || handled < deliveries.len()
     }
@@ -204,7 +209,7 @@ impl Messages {
         for receiver in 0..RECEIVERS {
             while world.finding.is_none() && self.receive(world, home, receiver, KEPT_MAX) {}
             let Some(process) = &world.hosts[home].process else { return };
-            let verdict = self.history.check_none_lost(&inbox(receiver), &process.shadow, &mut world.probes);
+            let verdict = self.history.check_none_lost(&inbox(receiver), &process.shadow);
             world.record_verdict(home, verdict);
         }
     }

@@ -5,7 +5,7 @@
 //!
 //! - A message is lost if all disks that had it are lost. [`durability`](super::durability) checks that no other one is
 //!   lost.
-//! - After its time to live, a message may be missing or late.
+//! - After its time to live, a message may be missing or late. A wrong clock can end that time early.
 //! - A message that was sent at two nodes with one id has no place in the order. A node that lacks one of the copies
 //!   may show the other copy again.
 
@@ -19,6 +19,7 @@ use super::state::Shadow;
 use super::{Verdict, wrong};
 use crate::exemption::Exemption;
 use crate::probe::Probes;
+use crate::world::World;
 
 const ORACLE: &str = "messages";
 
@@ -30,6 +31,8 @@ pub struct Sent {
     /// Messages have the same sender if each was sent at a node that had the previous one.
     pub sender: u64,
     pub at_us: u64,
+    /// The wall clock of the node that wrote the first copy.
+    pub wall_ms: u64,
     /// The document and the first op of each copy.
     pub copies: Vec<(String, GlobalDot)>,
 }
@@ -56,10 +59,20 @@ impl Sent {
         self.outgoing.ttl_ms.unwrap_or(TTL_MS_DEFAULT) * 1_000
     }
 
-    /// True if some node may treat the message as expired. A wrong clock can end a time to live early. The simulated
-    /// clocks are wrong by hours, so the default of a week never ends.
+    /// The simulated clocks are wrong by hours at most, so the default time to live of a week never ends.
     fn may_expire(&self) -> bool {
         self.outgoing.ttl_ms.is_some()
+    }
+
+    /// Nodes count in whole milliseconds.
+    fn has_expired(&self, world: &World) -> bool {
+        world.now_us + 1_000 >= self.at_us + self.ttl_us()
+    }
+
+    /// True if the wall clock of some host says that the message has expired, or may have said so before it was set.
+    fn looks_expired(&self, world: &World) -> bool {
+        let is_over_at = |host| world.now(host).wall_ms + 1 >= self.wall_ms + self.ttl_us() / 1_000;
+        self.may_expire() && (world.plan.scenario.sets_a_clock() || (0..world.hosts.len()).any(is_over_at))
     }
 
     fn is_for(&self, inbox: &Inbox) -> bool {
@@ -134,8 +147,25 @@ impl MessageHistory {
         Ok(())
     }
 
-    /// Checks a receiver that has read its whole inbox at the node of `shadow`.
-    pub fn check_none_lost(&self, inbox: &Inbox, shadow: &Shadow, probes: &mut Probes) -> Verdict {
+    /// Checks that no message has expired early. `page` is all that the receiver can read at `host`.
+    pub(crate) fn check_young(&self, inbox: &Inbox, page: &[&Delivery], host: usize, world: &mut World) -> Verdict {
+        let acknowledged = self.receivers.get(&inbox.name).map(|receiver| &receiver.acknowledged);
+        for (index, sent) in self.sent.iter().enumerate().filter(|(_, sent)| sent.may_expire() && sent.is_for(inbox)) {
+            let ([(_, dot)], Some(process)) = (&sent.copies[..], &world.hosts[host].process) else { continue };
+            let is_due = process.shadow.covers(*dot) && !sent.has_expired(world) && !self.dropped.contains(&sent.id);
+            let has_got = acknowledged.is_some_and(|all| all.contains(&index))
+                || page.iter().any(|it| matches!(it, Delivery::Message(message) if message.id == sent.id));
+            let looks_expired = sent.looks_expired(world);
+            if is_due && !has_got && !world.probes.exempt_if(Exemption::ExpiredMessage, looks_expired) {
+                return wrong(ORACLE, format!("{} misses the message {index} within its time to live", inbox.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a receiver that has read its whole inbox at the node of `shadow`. [`Self::check_young`] covers the
+    /// messages that may expire.
+    pub fn check_none_lost(&self, inbox: &Inbox, shadow: &Shadow) -> Verdict {
         let none = Receiver::default();
         let receiver = self.receivers.get(&inbox.name).unwrap_or(&none);
         for (index, sent) in self.sent.iter().enumerate() {
@@ -143,7 +173,7 @@ impl MessageHistory {
             let notice_us = receiver.notices_us.get(&(sent.outgoing.to.clone(), sent.outgoing.priority));
             let both_know = self.dropped.contains(&sent.id) && notice_us.is_some_and(|at_us| *at_us >= sent.at_us);
             let is_missing = is_due && !receiver.acknowledged.contains(&index) && !both_know;
-            if is_missing && !probes.exempt_if(Exemption::ExpiredMessage, sent.may_expire()) {
+            if is_missing && !sent.may_expire() {
                 return wrong(ORACLE, format!("{} never gets the message {index}, and is not told why", inbox.name));
             }
         }
