@@ -145,6 +145,12 @@ pub fn result_writes<'a>(replica: &'a Replica, document: &str) -> impl Iterator<
     cells.flat_map(|cell| cell.live_entries()).map(|entry| (*state.replica_table().id(entry.dot.slot()), entry.at.ms()))
 }
 
+/// True if this node has written the results in the document of the instance, and not a lost host with its name.
+pub(super) fn has_own_results(replica: &Replica, instance: &Instance) -> bool {
+    let document = format!("{INSTANCES}/{instance}");
+    result_writes(replica, &document).any(|(writer, _)| writer.node == replica.id().node)
+}
+
 /// The address of its document.
 pub fn document_address(instance: &Instance) -> Result<Address, ServiceError> {
     Ok(Address::new(INSTANCES, &instance.to_string())?)
@@ -196,6 +202,10 @@ pub fn plan_health_update(
     let health = health_event(old.health, status.health).map(|kind| event(kind, status.answer));
     let breaker = breaker_event(old.breaker, status.breaker).map(|kind| event(kind, None));
     let mut edits = append(replica, &address, &Vec::from_iter([earlier, health, breaker].into_iter().flatten()));
+    // A workflow writes only differences, so the same results would still be those of the lost host.
+    if result.is_some() && !has_own_results(replica, instance) {
+        edits.push(Edit::Unset { field: "checks".into() });
+    }
     edits.extend(health_edits(&stored));
     Some((address, Write::Edits(edits)))
 }

@@ -65,6 +65,8 @@ struct UnwrittenChanges {
 #[derive(Debug, Default)]
 struct RegistrationQueue {
     changed: Mutex<BTreeMap<u64, Arc<OwnInstance>>>,
+    /// The instances whose outdated results the node could not withdraw. The workflow repeats these writes.
+    unwritten: Mutex<BTreeSet<u64>>,
     signal: Signal,
 }
 
@@ -208,7 +210,14 @@ impl OwnInstances {
     /// the results of an earlier process too.
     pub fn withdraw_outdated_results(&self, host: &impl Host, stored: &Instance, down: Downtime) -> Option<Instance> {
         let own = self.by_id.get(&(stored.id.clone(), stored.service.clone()))?;
-        own.withdraw_outdated_results(host, down).then(|| own.current())
+        if !own.withdraw_outdated_results(host, down) {
+            return None;
+        }
+        if own.has_unwritten() {
+            locked(&self.registrations.unwritten).insert(own.number);
+            self.registrations.signal.send();
+        }
+        Some(own.current())
     }
 
     /// True if a probe whose result was withdrawn has not answered yet.
@@ -372,9 +381,12 @@ impl OwnInstance {
         self.write_result(host, index, status)
     }
 
-    /// Writes a result unless the document has it, and keeps it if that fails. The caller must have locked `results`.
+    /// Writes a result unless the document has it from this node, and keeps it if that fails. The caller must have
+    /// locked `results`.
     fn write_result(&self, host: &impl Host, index: usize, result: InstanceHealth) -> Result<(), WriteError> {
-        let is_new = result != locked(&self.published)[index];
+        let differs = result != locked(&self.published)[index];
+        // A new host may get the same result as the lost one, but only a result that it has written itself counts.
+        let is_new = differs || !host.read_replica(|replica| instance::has_own_results(replica, &self.instance));
         let written = if is_new { self.publish(host, Some((index, result)), None) } else { Ok(()) };
         if is_new && written.is_ok() {
             locked(&self.published)[index] = result;
@@ -445,6 +457,8 @@ impl OwnInstance {
 impl<H: Host, P: Prober> InstanceChecker<H, P> {
     async fn run(mut self, inbox: Arc<RegistrationQueue>) {
         while !self.host.is_stopping() {
+            // Take these first, so that the definition of each arrives in this round at the latest.
+            self.unwritten.append(&mut locked(&inbox.unwritten));
             let changed = std::mem::take(&mut *locked(&inbox.changed));
             changed.into_values().for_each(|own| self.on_definition_changed(own));
             self.start_recoveries();

@@ -130,6 +130,39 @@ async fn a_host_that_replaces_a_lost_one_does_not_inherit_its_passed_checks() {
     all_offer(&cluster, &["node-0/web", "node-1/checked", "node-1/plain"], &[]).await;
 }
 
+/// Only results that the new host has written count. A passed check meets the same result only if the withdrawal was
+/// refused, which a test cannot time. A failed check always does, because nobody withdraws a failure.
+#[tokio::test]
+async fn a_host_that_replaces_a_lost_one_writes_its_first_result_even_if_it_is_the_same() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.launch(cluster.next("sled").with("--vote=off")).await;
+    cluster.all_joined().await;
+    cli(&cluster[0], "service add web --port 80").await.ok();
+    cli(&cluster[1], "service add web --port 1 --id checked --ttl 1h").await.ok();
+    cli(&cluster[1], "service heartbeat web --id checked --failing").await.ok();
+    cli(&cluster[1], "service add web --port 2 --id plain").await.ok();
+    all_offer(&cluster, &["node-0/web", "node-1/plain"], &[]).await;
+
+    cluster[1].kill();
+    all_offer(&cluster, &["node-0/web"], &[]).await;
+    fs::remove_dir_all(&cluster[1].launch.data_dir).unwrap();
+    cluster.nodes[1] = cluster[1].launch.clone().start().await;
+    all_offer(&cluster, &["node-0/web", "node-1/plain"], &[]).await;
+
+    let document = "instances/web/node-1/checked";
+    let path = format!("/v1/docs/{document}");
+    let etag = async || cluster[1].http.get(&path).await.header("etag").to_owned();
+    let inherited = etag().await;
+    let fields = cluster[1].http.fields(document).await;
+    cli(&cluster[1], "service heartbeat web --id checked --failing").await.ok();
+    let own = etag().await;
+    assert_ne!(own, inherited);
+    assert_eq!(cluster[1].http.fields(document).await, fields);
+
+    cli(&cluster[1], "service heartbeat web --id checked --failing").await.ok();
+    assert_eq!(etag().await, own);
+}
+
 #[tokio::test]
 async fn each_instance_recovers_by_itself_and_an_unchanged_result_writes_nothing() {
     let mut cluster = Cluster::empty().await;
