@@ -255,6 +255,22 @@ async fn a_token_reaches_only_its_mailboxes_and_the_documents_that_it_may_read()
 }
 
 #[tokio::test]
+async fn the_message_about_a_conflict_shows_where_long_values_differ() {
+    let cluster = ConflictCluster::start().await;
+    cluster.http(WEST).put("jobs/7", json!({ "notify": ["eve"], "note": "new" })).await.ok();
+    cluster.cut().await;
+    for (node, tag) in [(WEST, "alpha"), (EAST, "omicron")] {
+        let note = format!("{} {tag} {}", "x".repeat(30_000), "y".repeat(30_000));
+        cluster.http(node).ops("jobs/7", json!([{ "field": "note", "set": note }])).await.ok();
+    }
+    cluster.heal().await;
+    let http = cluster.http(1);
+    http.shows("/v1/inboxes/eve", |page| page["items"][0]["kind"] == "conflict").await;
+    let values = bodies(http, "eve").await[0]["values"].to_string();
+    assert!(values.contains("alpha") && values.contains("omicron"), "{values}");
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn a_contradiction_and_a_conflict_reach_those_concerned_once_with_their_texts() {
     let cluster = ConflictCluster::start().await;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::conflict::difference::{excerpt, text_excerpt};
 use folkmoot_core::conflict::knowledge::{Statement, StatementPair, is_knowledge_conflict, statements};
 use folkmoot_core::conflict::policy::To;
 use folkmoot_core::conflict::{Class, Conflict};
@@ -32,6 +33,8 @@ const QUOTED_BYTES_MAX: usize = BODY_BYTES_MAX / 2;
 /// A conflict goes to at most this many mailboxes, and quotes at most this many values.
 const RECIPIENTS_MAX: usize = 16;
 const VALUES_MAX: usize = 7;
+/// A character takes up to this many bytes in JSON.
+const ESCAPED_BYTES_MAX: usize = 6;
 /// A contradiction quotes at most this many pairs of words.
 const OPPOSED_MAX: usize = 8;
 
@@ -113,7 +116,8 @@ pub(super) fn conflict_messages(
         return Vec::new();
     }
     let bytes_max = QUOTED_BYTES_MAX / (conflict.siblings.len().clamp(1, VALUES_MAX) + 1);
-    let values = conflict.siblings.iter().take(VALUES_MAX).map(|sibling| shortened(&sibling.value, bytes_max));
+    let rivals = Vec::from_iter(conflict.siblings.iter().take(VALUES_MAX).map(|sibling| &sibling.value));
+    let values = rivals.iter().map(|value| around_differences(value, &rivals, bytes_max));
     let outgoing = OutgoingMessage {
         from: NODES.to_owned(),
         priority: match conflict.severity {
@@ -130,7 +134,7 @@ pub(super) fn conflict_messages(
             "status": conflict.status,
             "overdue": is_overdue,
             "values": values.collect::<Vec<_>>(),
-            "shown": shortened(&json!(conflict.value), bytes_max),
+            "shown": around_differences(&json!(conflict.value), &rivals, bytes_max),
         }),
         id: Some(format!("{}-{}", if is_overdue { "overdue" } else { "conflict" }, conflict.id)),
         kind: Some("conflict".to_owned()),
@@ -176,6 +180,19 @@ fn quote(item: &Item, bytes_max: usize) -> Json {
     })
 }
 
+/// A value with more than `bytes_max` bytes of JSON becomes a text that shows where it differs from its rivals.
+fn around_differences(value: &Json, rivals: &[&Json], bytes_max: usize) -> Json {
+    if value.to_string().len() <= bytes_max {
+        return value.clone();
+    }
+    let chars_max = bytes_max / ESCAPED_BYTES_MAX;
+    let text = match value {
+        Json::String(own) => text_excerpt(own, &Vec::from_iter(rivals.iter().filter_map(|it| it.as_str())), chars_max),
+        _ => excerpt(value, rivals, chars_max),
+    };
+    shortened(&Json::String(text), bytes_max)
+}
+
 /// A value with more than `bytes_max` bytes of JSON becomes the start of its text, followed by `…`.
 fn shortened(value: &Json, bytes_max: usize) -> Json {
     let json = value.to_string();
@@ -186,7 +203,7 @@ fn shortened(value: &Json, bytes_max: usize) -> Json {
     let mut len = bytes_max;
     loop {
         let start = json!(format!("{}…", &text[..text.floor_char_boundary(len)]));
-        // An escaped character takes up to six bytes.
+        // Escapes make the JSON longer than the text.
         if len == 0 || start.to_string().len() <= bytes_max {
             return start;
         }
