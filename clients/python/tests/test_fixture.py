@@ -80,7 +80,7 @@ def test_a_broken_rule_is_told_with_the_writes_and_the_kills(cluster: Cluster) -
     lines = failure(cluster)
     assert lines[2].startswith("apps/db: the rule `one address` is broken (open)")
     assert lines[3:] == [
-        "The last writes:",
+        "The last writes, each merged with all earlier ones, which its node may not have had:",
         'T node-1 apps/db {"ip":7}',
         'T node-2 apps/web {"ip":7}',
         "What separated them:",

@@ -19,6 +19,8 @@ use crate::runtime::handle::wall_ms;
 const SHOWN_MAX: usize = 10;
 /// For a broken rule or a deletion, it shows this many writes of each document.
 const VERSIONS_MAX: usize = 4;
+const LAST_WRITES_TITLE: &str =
+    "  The last writes, each merged with all earlier ones, which its node may not have had:";
 const VALUE_CHARS_MAX: usize = 160;
 /// How often a story asks again while the node fetches history.
 const POLL: Duration = Duration::from_millis(100);
@@ -88,7 +90,7 @@ impl ConflictReport<'_> {
         // A broken rule has no siblings, and a deletion is not among them.
         let (title, mut writes) = match conflict.siblings.len() > 1 && conflict.class != Class::Deletion {
             true => ("  The writes:", self.siblings(conflict)),
-            false => ("  The last writes:", self.last_writes(conflict, &mut lines).await),
+            false => (LAST_WRITES_TITLE, self.last_writes(conflict, &mut lines).await),
         };
         writes.sort_by(|a, b| (a.at_ms, &a.node).cmp(&(b.at_ms, &b.node)));
         lines.push(title.to_owned());

@@ -80,7 +80,7 @@ async fn assert_overbooking_is_told(cluster: &TestCluster) {
     let lines = failure(cluster).await;
     assert!(lines[2].starts_with("hosts/ash: the rule `room` is broken (open)"), "{lines:?}");
     let expected = [
-        "The last writes:",
+        "The last writes, each merged with all earlier ones, which its node may not have had:",
         r#"T s node-1 hosts/ash {"cpus":8}"#,
         r#"T s node-1 apps/db {"cpus":5,"host":"ash"}"#,
         r#"T s node-2 apps/web {"cpus":5,"host":"ash"}"#,

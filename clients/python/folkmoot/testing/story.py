@@ -23,6 +23,7 @@ SHOWN_MAX = 10
 # For a broken rule or a deletion, it shows this many writes of each document.
 VERSIONS_MAX = 4
 VALUE_CHARS_MAX = 160
+LAST_WRITES_TITLE = "The last writes, each merged with all earlier ones, which its node may not have had:"
 # A failed test shows this many writes, and gives each node this many seconds to list them.
 LAST_WRITES_MAX, ANSWER_TIME = 20, 10.0
 # A story waits this many seconds for missing history, and asks again at this interval.
@@ -92,8 +93,7 @@ class Story:
         faults = map(self._fault_line, self.faults)
         last = self._write_lines([writes[key] for key in sorted(writes)[-LAST_WRITES_MAX:]])
         title = "The faults:" if self.faults else "There was no fault."
-        about = "The last writes (each value is the merge of all writes so far, which its node may not have had):"
-        return "\n".join([title, *faults, about, *last, *notes])
+        return "\n".join([title, *faults, LAST_WRITES_TITLE, *last, *notes])
 
     def _explain(self, conflict: Mapping[str, Any]) -> str:
         lines = [_headline(conflict)]
@@ -101,7 +101,7 @@ class Story:
         has_all = len(conflict.get("siblings", [])) > 1 and conflict["class"] != "deletion"
         writes = self._siblings(conflict) if has_all else self._last_writes(conflict, lines)
         writes.sort(key=lambda it: (it.at_ms, it.node))
-        lines.append("  The writes:" if has_all else "  The last writes:")
+        lines.append("  The writes:" if has_all else f"  {LAST_WRITES_TITLE}")
         lines += self._write_lines(writes)
         faults = [fault for fault in self.faults if any(fault.separates(*pair) for pair in product(writes, writes))]
         lines.append("  What separated them:" if faults else "  No fault separated them.")
