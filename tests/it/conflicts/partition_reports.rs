@@ -98,7 +98,7 @@ async fn after_a_split_all_five_nodes_print_the_same_report() {
 const MIXED: &str = r#"
 fields.owner = { type = "contested", resolver = "vote", fallback = ["min"] }
 fields.spec = { type = "json" }
-rules = [{ name = "small", check = "!has(doc.n) || !has(doc.m) || doc.n + doc.m <= 10" }]
+rules = [{ name = "small", check = "!has(doc.n) || !has(doc.m) || doc.n + doc.m <= 10", enforce = false }]
 "#;
 
 /// Cuts off node 2, and patches each document first on node 0 and then on node 2. `null` deletes the document.
