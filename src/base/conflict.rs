@@ -15,7 +15,7 @@ pub const NEW_HISTORY: &str = "new_history";
 pub struct Sibling {
     /// The value that the field gets if this sibling is chosen.
     pub value: Json,
-    /// If `value` is an object that also has leaves of other writers, only the leaves that this replica wrote.
+    /// If `value` is an object that also has leaves of other writes, only the leaves of this write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written: Option<Json>,
     /// `<replica>:<seq>`.

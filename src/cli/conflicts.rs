@@ -245,7 +245,12 @@ async fn show(client: &Client, typed: &str, output: Output) -> Result<(), Error>
         return found.iter().try_for_each(|conflict| output.compact(conflict));
     }
     let hosts = Hosts::of(client).await?;
-    output.line(Block(Vec::from_iter(found.iter().map(|conflict| hosts.describe(conflict))).join("\n\n")))
+    let mut texts = Vec::new();
+    for conflict in &found {
+        let earlier = hosts.version_before_deletion(client, conflict).await;
+        texts.push(hosts.describe(conflict, earlier.as_ref()));
+    }
+    output.line(Block(texts.join("\n\n")))
 }
 
 /// True for `collection/id`. A dot has a slash too.

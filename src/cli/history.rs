@@ -112,7 +112,11 @@ fn describe(version: &DocumentVersion) -> Block {
     for OverruledValue { field, by, value } in overruled {
         text += &format!("\n  {}: {} wrote {value}, which was overruled", word(field), word(by));
     }
-    with_fields(text, diff.as_ref().map_or(&[], |diff| &diff.fields))
+    let fields: &[FieldDiff] = diff.as_ref().map_or(&[], |diff| &diff.fields);
+    if !concurrent_with.is_empty() && !fields.is_empty() {
+        text += "\n  for readers, the merge changed this, which can undo edits that the writer never saw:";
+    }
+    with_fields(text, fields)
 }
 
 /// Show how documents differ between two times.

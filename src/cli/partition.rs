@@ -106,10 +106,12 @@ pub async fn partition(RemoteArgs { api, command }: RemoteArgs<PartitionCommand>
 
 async fn resolve(client: &Client, id: &str, request: &PartitionResolution, output: Output) -> Result<(), Error> {
     let page = async |after| client.partitions().resolve(id, &PartitionResolution { after, ..request.clone() }).await;
+    // Only the report knows who has deleted a document.
+    let report = if request.dry_run { client.partitions().get(id).await.ok() } else { None };
     let mut counts = [0_u64; 4];
     let show = |conflict: ResolvedClash| {
         counts[conflict.outcome as usize] += 1;
-        output.answer(conflict, resolved_line)
+        output.answer(conflict, |conflict| resolved_line(conflict, report.as_ref()))
     };
     each(page, show).await?;
     let [resolved, unchanged, later, refused] = counts;
@@ -121,7 +123,7 @@ async fn resolve(client: &Client, id: &str, request: &PartitionResolution, outpu
     Ok(())
 }
 
-fn resolved_line(conflict: &ResolvedClash) -> Block {
+fn resolved_line(conflict: &ResolvedClash, report: Option<&Partition>) -> Block {
     let rivals = Vec::from_iter(conflict.before.iter().chain(&conflict.after));
     let text = |value: &Option<Value>| {
         value.as_ref().map_or_else(|| "(deleted)".to_owned(), |value| excerpt(value, &rivals, SHORT_CHARS_MAX))
@@ -138,6 +140,12 @@ fn resolved_line(conflict: &ResolvedClash) -> Block {
     };
     let field = conflict.field.as_deref().unwrap_or("(document)");
     let mut lines = vec![[&conflict.document, field, &result].map(word).join("\t")];
+    if let Some(report) = report
+        && conflict.field.is_none()
+    {
+        let reported = report.conflicts.iter().filter(|it| it.document == conflict.document);
+        lines.extend(reported.flat_map(|it| deletion_lines(it, report)).map(|line| format!("  {}", word(&line))));
+    }
     // An excerpt can lack differences, and this is the last chance to see them.
     let is_long = rivals.iter().any(|value| value.to_string().chars().count() > SHORT_CHARS_MAX);
     if is_long && matches!(conflict.outcome, ClashOutcome::Resolved) {
@@ -305,12 +313,15 @@ fn value_text(value: Option<&Value>, excerpt: Option<&String>) -> Option<String>
     value.map(Value::to_string).or_else(|| excerpt.cloned())
 }
 
+fn deletion_lines(conflict: &PartitionConflict, partition: &Partition) -> Vec<String> {
+    conflict.deleted_by.iter().map(|it| deleted(partition.names.get(&it.node).unwrap_or(&it.node))).collect()
+}
+
 fn conflict_lines(conflict: &PartitionConflict, partition: &Partition) -> String {
-    let PartitionConflict { id, document, field, status, value, excerpt, deleted_by, writes, why, .. } = conflict;
+    let PartitionConflict { id, document, field, status, value, excerpt, writes, why, .. } = conflict;
     let field = field.as_ref().map(|field| format!(" {field}")).unwrap_or_default();
     let mut lines = vec![format!("{document}{field}: {}  [{id}]", status.replace('_', " "))];
-    let deleters = deleted_by.iter().map(|deletion| partition.names.get(&deletion.node).unwrap_or(&deletion.node));
-    lines.extend(deleters.map(|host| format!("  {}", deleted(host))));
+    lines.extend(deletion_lines(conflict, partition).iter().map(|line| format!("  {line}")));
     lines.extend(writes.iter().map(|write| format!("  {}", write_text(write, partition))));
     lines.extend(value_text(value.as_ref(), excerpt.as_ref()).map(|value| format!("  result: {value}")));
     lines.push(format!("  {why}"));

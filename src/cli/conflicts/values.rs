@@ -5,17 +5,21 @@ use std::collections::BTreeMap;
 use folkmoot_client::Client;
 use folkmoot_contract::base::conflict::ConcurrentDeletion;
 use folkmoot_contract::base::shell;
-use folkmoot_contract::{Conflict, Sibling, Time};
+use folkmoot_contract::{Conflict, DocumentVersion, Sibling, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::conflict::Class;
 use folkmoot_core::conflict::difference::{SHORT_CHARS_MAX, change_lines, excerpt};
 use folkmoot_core::conflict::knowledge::{is_knowledge_conflict, statements};
+use folkmoot_core::document::Address;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::word;
 use serde_json::Value;
 
 use super::LISTED_ID_LEN;
 use crate::history::writers;
+
+/// How many versions are searched for the one before a deletion and its concurrent edits.
+const EARLIER_VERSIONS_MAX: u64 = 20;
 
 /// The names of the members, by their node ids.
 #[derive(Default)]
@@ -74,8 +78,20 @@ impl Hosts {
         Err(Error::Usage(format!("`{}` {problem}: choose one by its number, host or dot:{values}", word(typed))))
     }
 
-    /// Several lines about a conflict. All untrusted text is escaped.
-    pub fn describe(&self, conflict: &Conflict) -> String {
+    /// The version from which both a deletion and its lost edits started. `None` if the history does not tell, because
+    /// a conflict must be readable without it.
+    pub async fn version_before_deletion(&self, client: &Client, conflict: &Conflict) -> Option<DocumentVersion> {
+        let deletion = conflict.deleted_by.first()?;
+        let first_ms = conflict.siblings.iter().map(|edit| edit.at).min()?.min(deletion.at_ms);
+        let before = Time(HybridTime::end_of_ms(first_ms.saturating_sub(1))).to_string();
+        let address = Address::parse(&conflict.document).ok()?;
+        let page = client.history().versions(&address, Some(before), EARLIER_VERSIONS_MAX).await.ok()?;
+        let deleter = self.name(&deletion.node);
+        page.items.into_iter().find(|version| version.concurrent_with.iter().all(|host| host != deleter))
+    }
+
+    /// Several lines about a conflict. All untrusted text is escaped. Lost edits are compared with `earlier`.
+    pub fn describe(&self, conflict: &Conflict, earlier: Option<&DocumentVersion>) -> String {
         let Conflict { id, document, class, status, severity, .. } = conflict;
         let json = |value: &Value| value.to_string();
         let facts = [
@@ -100,6 +116,7 @@ impl Hosts {
         if !conflict.siblings.is_empty() {
             lines.extend([String::new(), self.values(&conflict.siblings)]);
             lines.extend(differences(conflict));
+            lines.extend(earlier.into_iter().flat_map(|version| edits_since(version, &conflict.siblings)));
             lines.extend([String::new(), next_step(conflict)]);
         }
         lines.join("\n")
@@ -120,7 +137,7 @@ impl Hosts {
             let host = writer(sibling);
             let time = Time(HybridTime::end_of_ms(sibling.at));
             let value = match &sibling.written {
-                Some(own) => format!("wrote {own}, which with the edits of others gives {}", sibling.value),
+                Some(own) => format!("wrote {own}, which with the other edits gives {}", sibling.value),
                 None => sibling.value.to_string(),
             };
             format!("{n:>3}  {host:<width$}  {time}  {}", word(&value))
@@ -142,6 +159,39 @@ fn differences(conflict: &Conflict) -> Vec<String> {
         lines.extend(changes.iter().map(|line| format!("  {}", word(line))));
     }
     lines
+}
+
+/// What each long edit has changed in an earlier version of its document.
+fn edits_since(version: &DocumentVersion, edits: &[Sibling]) -> Vec<String> {
+    let Some(fields) = &version.fields else { return Vec::new() };
+    let mut lines = Vec::new();
+    for (n, edit) in (1_usize..).zip(edits) {
+        let written = edit.value.as_object().into_iter().flatten();
+        let changes = Vec::from_iter(written.flat_map(|(field, value)| edit_lines(field, fields.get(field), value)));
+        if !changes.is_empty() && edit.value.to_string().chars().count() > SHORT_CHARS_MAX {
+            lines.push(format!("\nFrom version {} to value {n}:", version.at.version_name()));
+            lines.extend(changes.iter().map(|line| format!("  {}", word(line))));
+        }
+    }
+    lines
+}
+
+/// An edit has only the keys that it wrote, and `null` for a change without a value, such as an increment.
+fn edit_lines(path: &str, before: Option<&Value>, written: &Value) -> Vec<String> {
+    match written {
+        Value::Null => Vec::new(),
+        // The edit of a set has only the added elements, and the others must not look removed.
+        Value::Array(added)
+            if before.and_then(Value::as_array).is_some_and(|old| !added.iter().any(|it| old.contains(it))) =>
+        {
+            Vec::new()
+        }
+        Value::Object(members) => members
+            .iter()
+            .flat_map(|(key, value)| edit_lines(&format!("{path}.{key}"), before.and_then(|it| it.get(key)), value))
+            .collect(),
+        _ => change_lines(path, before, Some(written)),
+    }
 }
 
 pub(crate) fn written(writer: &str, value: &str) -> String {

@@ -39,7 +39,8 @@ pub fn excerpt(value: &Json, rivals: &[&Json], chars_max: usize) -> String {
         Json::Object(object) if !rivals.is_empty() => {
             format!("{{{}}}", members_excerpt(&members_of(object, &rivals), chars_max))
         }
-        _ => text_excerpt(&text, &[], chars_max),
+        // The start of one element and the end of another would look like an element that does not exist.
+        _ => String::from_iter(text.graphemes(true).take(chars_max).chain(["…"])),
     }
 }
 

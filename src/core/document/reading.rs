@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 
 use super::packed::Document;
 use super::schema::Field;
-use crate::clock::{ReplicaId, ReplicaTable};
+use crate::clock::ReplicaTable;
 use crate::crdt::cell::{CellKey, CellRef};
 use crate::crdt::collaborative::{AutomergeCells, FieldVersion, generations};
 use crate::crdt::counter::{self, Counter};
@@ -244,9 +244,10 @@ pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(LiveEntry<'a>,
     siblings
 }
 
-/// The leaves of a sibling that its `writer` wrote, or `None` if it wrote all. A map or an edited object is put together
-/// from the entries of all writers, so it can have leaves that this writer never saw.
-pub(super) fn own_leaves(seen: &[TypedCell<'_>], writer: ReplicaId, sibling: &Json) -> Option<Json> {
+/// The leaves of a sibling that come from its `write`, or `None` if all do. A map or an edited object is put together
+/// from many writes, and even those of one replica can have different authors. Another write of the same replica counts
+/// only where it competes too, so that no contested leaf is hidden.
+pub(super) fn own_leaves(seen: &[TypedCell<'_>], write: &LiveEntry<'_>, sibling: &Json) -> Option<Json> {
     let kinds = live_kinds(seen);
     let is_assembled = kinds.contains(&FieldKind::Object) || kinds.contains(&FieldKind::Map);
     if !is_assembled || !sibling.is_object() || kinds.iter().any(|kind| kind.is_collaborative()) {
@@ -254,7 +255,8 @@ pub(super) fn own_leaves(seen: &[TypedCell<'_>], writer: ReplicaId, sibling: &Js
     }
     let mut own = seen.to_vec();
     for cell in &mut own {
-        cell.state.live.retain(|entry| entry.replica == writer);
+        let is_contested = cell.state.live.windows(2).any(|pair| pair[0].value != pair[1].value);
+        cell.state.live.retain(|entry| entry.replica == write.replica && (entry.at == write.at || is_contested));
     }
     own.retain(|cell| !cell.state.live.is_empty());
     let written = read(&own, &effective_field(&own, None)?)?;

@@ -206,7 +206,7 @@ impl DocumentView {
         };
         let mut siblings = Vec::with_capacity(values.len());
         for (entry, value) in values {
-            let written = reading::own_leaves(seen, entry.replica, &value);
+            let written = reading::own_leaves(seen, &entry, &value);
             siblings.push(Sibling { base: base.clone(), no_base, written, ..sibling(&entry, value, replica_table) });
         }
         self.siblings.insert(name.to_owned(), siblings);

@@ -104,6 +104,7 @@ async fn the_node_that_deleted_is_named_also_after_the_name_was_used_again() {
     let edited = format!("{} wrote", name_of(&east));
     prints(&world, &["conflicts", "ls"], &[&deleted, &edited]).await;
     prints(&world, &["partition", "show"], &[&deleted, &edited]).await;
+    prints(&world, &["partition", "resolve", "--keep", "newest", "--dry-run"], &[&deleted]).await;
     prints(&world, &["conflicts", "show", "apps/gone"], &[&format!("deleted by {}", name_of(&west))]).await;
 
     // The deletion of the successor comes later, and does not change what the timeline says of the first one.
@@ -131,6 +132,46 @@ async fn a_nested_conflict_credits_each_node_with_only_its_own_leaves() {
     for command in [&["partition", "show"][..], &["timeline"], &["conflicts", "show", "apps/web"]] {
         prints(&world, command, &[&writes[0], &writes[1]]).await;
     }
+}
+
+#[tokio::test]
+async fn a_nested_conflict_credits_no_write_with_older_leaves_of_its_node() {
+    let world = ConflictCluster::start().await;
+    let db = |leaves: &Value| json!({ "env": { "db": leaves } });
+    let first = json!({ "host": "db1", "port": 1, "pool": { "min": 1, "max": 10 } });
+    world.http(WEST).put("apps/web", db(&first)).await.ok();
+    merge(world.http(WEST), "apps/web", db(&json!({ "user": "older" }))).await;
+    let (west, east) = (json!({ "port": 2, "pool": { "max": 50 } }), json!({ "port": 3, "host": "db2" }));
+    world.both(&[("apps/web", db(&west), db(&east))]).await;
+
+    let conflict = world.conflict("apps/web").await;
+    assert_eq!([&conflict["siblings"][0]["written"], &conflict["siblings"][1]["written"]], [&east, &west]);
+    for command in [&["partition", "show"][..], &["timeline"], &["conflicts", "show", "apps/web"]] {
+        prints(&world, command, &[&format!("wrote {west}")]).await;
+    }
+}
+
+#[tokio::test]
+async fn the_history_blames_no_writer_for_undoing_an_edit_that_it_never_saw() {
+    let world = ConflictCluster::start().await;
+    world.http(WEST).put("fw/edge", json!({ "rules": rules() })).await.ok();
+    world.both(&[("fw/edge", json!({ "rules": with_open_rule() }), json!({ "rules": rules()[..99] }))]).await;
+    let undone = format!("can undo edits that the writer never saw: rules[80]: removed {OPEN}");
+    prints(&world, &["history", "fw/edge"], &[&undone]).await;
+}
+
+#[tokio::test]
+async fn an_edit_that_lost_against_a_deletion_is_compared_with_the_version_before() {
+    let world = ConflictCluster::start().await;
+    world.http(WEST).put("fw/edge", json!({ "rules": rules(), "untouched": 1 })).await.ok();
+    next_millisecond().await;
+    world.cut().await;
+    world.http(WEST).delete("fw/edge").await.ok();
+    merge(world.http(EAST), "fw/edge", json!({ "rules": with_open_rule() })).await;
+    world.heal().await;
+    let added = format!("to value 1: rules[80]: added {OPEN}");
+    let printed = prints(&world, &["conflicts", "show", "fw/edge"], &[&added]).await;
+    assert!(!printed.contains("untouched"), "{printed}");
 }
 
 #[test]
@@ -181,4 +222,11 @@ fn values_that_differ_have_excerpts_that_differ() {
         assert_eq!(first == second, one == other, "{first} and {second} for {one} and {other}");
         assert!(first.chars().count() < 400, "{first}");
     }
+}
+
+#[test]
+fn a_long_list_without_a_rival_is_not_spliced() {
+    let rules = Value::from_iter((1_000..1_100).map(|port| json!({ "port": port, "action": "allow" })));
+    let shown = excerpt(&rules, &[], 100);
+    assert!(rules.to_string().starts_with(shown.strip_suffix('…').unwrap()), "{shown}");
 }

@@ -51,7 +51,8 @@ def excerpt(value: Any, rivals: Sequence[Any], chars_max: int) -> str:
         for rival in rivals:
             _mark(members, dict(_changed_members(value, rival)))
         return f"{{{_members_excerpt(members, chars_max)}}}"
-    return _around_differences(text, [], chars_max)
+    # The start of one element and the end of another would look like an element that does not exist.
+    return f"{text[:chars_max]}…"
 
 
 def _json(value: Any) -> str:
