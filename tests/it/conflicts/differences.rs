@@ -41,7 +41,8 @@ async fn every_command_shows_where_long_values_differ() {
     world.http(WEST).put("fw/edge", json!({ "rules": rules(), "image": image("1.0") })).await.ok();
     let created = world.http(WEST).get("/v1/history/fw/edge").await.ok();
     let west = json!({ "rules": rules()[1..], "image": image("2.west") });
-    world.both(&[("fw/edge", west, json!({ "rules": with_open_rule(), "image": image("2.east") }))]).await;
+    world.partition().await;
+    world.write_apart(&[("fw/edge", west, json!({ "rules": with_open_rule(), "image": image("2.east") }))]).await;
 
     let both = ["team/:2.west", "team/:2.east", OPEN];
     for command in [&["partition", "show"][..], &["timeline"]] {
@@ -76,7 +77,7 @@ async fn the_node_that_deleted_is_named_also_after_the_name_was_used_again() {
     for name in ["apps/gone", "apps/again", "apps/counted"] {
         world.http(EAST).put(name, json!({ "n": 1 })).await.ok();
     }
-    world.cut().await;
+    world.partition().await;
     for name in ["apps/gone", "apps/again", "apps/counted"] {
         world.http(WEST).delete(name).await.ok();
     }
@@ -122,7 +123,8 @@ async fn a_nested_conflict_credits_each_node_with_only_its_own_leaves() {
     let db = |leaves: Value| json!({ "env": { "db": leaves } });
     world.http(1).put("apps/web", db(json!({ "port": 0, "pool": 5 }))).await.ok();
     let (west, east) = (json!({ "port": 1, "host": "w" }), json!({ "port": 2, "user": "e" }));
-    world.both(&[("apps/web", db(west.clone()), db(east.clone()))]).await;
+    world.partition().await;
+    world.write_apart(&[("apps/web", db(west.clone()), db(east.clone()))]).await;
 
     let conflict = world.conflict("apps/web").await;
     let [newer, older] = [0, 1].map(|n| &conflict["siblings"][n]);
@@ -142,7 +144,8 @@ async fn a_nested_conflict_credits_no_write_with_older_leaves_of_its_node() {
     world.http(WEST).put("apps/web", db(&first)).await.ok();
     merge(world.http(WEST), "apps/web", db(&json!({ "user": "older" }))).await;
     let (west, east) = (json!({ "port": 2, "pool": { "max": 50 } }), json!({ "port": 3, "host": "db2" }));
-    world.both(&[("apps/web", db(&west), db(&east))]).await;
+    world.partition().await;
+    world.write_apart(&[("apps/web", db(&west), db(&east))]).await;
 
     let conflict = world.conflict("apps/web").await;
     assert_eq!([&conflict["siblings"][0]["written"], &conflict["siblings"][1]["written"]], [&east, &west]);

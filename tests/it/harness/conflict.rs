@@ -29,6 +29,14 @@ impl ConflictCluster {
         self.0.partition(&[&[0, 1], &[2]]).await;
     }
 
+    /// Like `cut`, but lasts until all nodes have noticed. A shorter cut gets no report.
+    pub async fn partition(&self) {
+        self.cut().await;
+        for node in self.0.running() {
+            node.http.shows("/v1/cluster", |view| view["partitioned"] == true).await;
+        }
+    }
+
     pub async fn heal(&self) {
         self.0.heal().await;
         self.0.agree().await;
@@ -37,6 +45,11 @@ impl ConflictCluster {
     /// Cuts the network, and writes on both sides. The east writes later.
     pub async fn both(&self, writes: &[(&str, Value, Value)]) {
         self.cut().await;
+        self.write_apart(writes).await;
+    }
+
+    /// Writes on both sides of a cut, and heals it. The east writes later.
+    pub async fn write_apart(&self, writes: &[(&str, Value, Value)]) {
         for (document, west, _) in writes {
             merge(self.http(WEST), document, west.clone()).await;
         }

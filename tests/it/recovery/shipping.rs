@@ -3,6 +3,7 @@
 //! `FOLKMOOT_LOSSES=20` runs the total losses at their full size. They print how much was lost.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::disaster::setting;
 use super::s3::S3;
-use crate::harness::{Cluster, Http, LIMIT, Launch, Node, eventually, files, run, stays};
+use crate::harness::{Cluster, Http, LIMIT, Launch, Node, eventually, files, run};
 
 fn shipping(launch: Launch, to: &Path) -> Launch {
     launch.with(format!("--checkpoint-to={}", to.display()))
@@ -161,9 +162,10 @@ async fn merged_changes_restore_each_time_and_a_torn_or_missing_file_is_named() 
     node.http.shows(&format!("/v1/docs/members/{}", node.id()), |it| it["fields"]["audit"].is_string()).await;
     put_and_ship(&node, &dir, "other/a").await;
     eventually("the merge", async || changes(&dir), |files| files.len() <= 8).await;
-    let idle = changes(&dir).pop();
-    // The host reports every 2 s.
-    stays(Duration::from_millis(2_500), async || assert_eq!(changes(&dir).pop(), idle)).await;
+    // The host reports every 2 s, so this pause would never come if its reports were shipped.
+    let mut first_seen = BTreeMap::new();
+    let pause = async || first_seen.entry(changes(&dir).pop()).or_insert_with(Instant::now).elapsed();
+    eventually("a pause in the shipping", pause, |pause| *pause > Duration::from_millis(2_500)).await;
     node.http.put("notes/last", json!({})).await.ok();
     node.stop().await;
 
