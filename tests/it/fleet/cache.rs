@@ -288,7 +288,7 @@ async fn a_command_does_not_wait_for_a_node_that_freezes_while_it_runs_or_before
     let node = &cluster[0];
     // The signal takes effect a moment after `kill` returns.
     let pid = node.pid();
-    let script = format!("kill -STOP {pid}; until grep -q '^State:.T' /proc/{pid}/status; do :; done; echo out");
+    let script = format!("kill -STOP {pid}; while ps -o stat= -p {pid} | grep -q '^[^T]'; do :; done; echo out");
     let args = ["cache", "run", "sh", "--api", &node.http.base, "--", "sh", "-c", &script];
     // By themselves, the requests would wait for 45 s and for 30 s.
     for expected in ["not cached", "runs without the cache"] {
