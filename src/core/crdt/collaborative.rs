@@ -26,7 +26,7 @@ use serde_json::Value as Json;
 pub use self::chunks::may_have_lost_edits;
 pub(super) use self::content::{Content, differences, enclosing_members};
 pub use self::editing::EditDraft;
-pub(super) use self::editing::{ContentEdit, commit, derive_actor_id, draft_edit};
+pub(super) use self::editing::{ContentEdit, NewValue, commit, derive_actor_id, draft_edit};
 pub use self::history::HistoryRules;
 pub(super) use self::loading::Side;
 use super::field::{TypedCell, is_missing, state_of};
@@ -88,7 +88,7 @@ pub(super) trait AutomergeContent {
     fn set(document: &mut AutoCommit, old: Option<&Json>, new: &Json) -> Result<(), EditError>;
 
     /// Identifies the change that [`AutomergeContent::set`] makes to this document. Its actor is a hash of this text.
-    fn describe_set(_document: &AutoCommit, _old: Option<&Json>, new: &Json) -> String {
+    fn describe_set(_document: &AutoCommit, new: &Json) -> String {
         new.to_string()
     }
 

@@ -16,7 +16,7 @@ use self::part::JsonNode;
 use super::alignment::{ElementSource, IDENTIFYING, align};
 use super::collaborative::{
     self, AutomergeCells, AutomergeContent, CollaborativeRules, Content, ContentEdit, EditDraft, EditError,
-    FieldVersion, HistoryRules, KEY, Side, differences, enclosing_members,
+    FieldVersion, HistoryRules, KEY, NewValue, Side, differences, enclosing_members,
 };
 use super::live::LiveEntry;
 use super::object::PathSet;
@@ -81,17 +81,11 @@ impl AutomergeContent for JsonContent {
         JsonEditor { document }.write(&ROOT, KEY.into(), old.or(read.as_ref()), new)
     }
 
-    fn describe_set(document: &AutoCommit, old: Option<&Json>, new: &Json) -> String {
+    fn describe_set(document: &AutoCommit, new: &Json) -> String {
         // The last digit is the version of the algorithm. The versions differ only in how they change a list, so a
         // default has the same first change in both.
-        if !matches!(document.get(ROOT, KEY), Ok(Some((_, id))) if document.length(&id) > 0) {
-            return format!("{new}2");
-        }
-        let Some(old) = old else { return format!("{new}3") };
-        // An excerpt has the same differences as the whole value, so a patch and a put make the same change.
-        let differences = differences(old, new);
-        let described: Json = differences.iter().map(|(path, new)| serde_json::json!([path, new.as_slice()])).collect();
-        format!("{described}4")
+        let has_parts = matches!(document.get(ROOT, KEY), Ok(Some((_, id))) if document.length(&id) > 0);
+        format!("{new}{}", if has_parts { 3 } else { 2 })
     }
 
     fn may_have_lost_changes(merged: &mut AutoCommit, sides: &[&[ChangeHash]]) -> bool {
@@ -157,10 +151,9 @@ pub fn edit(cells: &AutomergeCells<'_>, me: ReplicaId, write: JsonWrite<'_>) -> 
     // A write of the whole value needs an actor of its own, and most patches can do without it.
     let new = value.filter(|new| edits.is_empty() || with_members(old.clone(), edits).as_ref() != Some(*new));
 
-    // Equal writes must have the same actor, and version 0.5 derives it from the whole value.
-    let is_by_differences = cells.rules.is_gate_open;
+    // Equal writes must have the same actor, whichever excerpt each has read. So it follows from the whole value.
     let whole = match (&content, &old, new) {
-        (Some(content), Some(old), Some(new)) if within.is_some() && !is_by_differences => {
+        (Some(content), Some(old), Some(new)) if within.is_some() => {
             Some(content.clone().with(differences(old, new)).to_json())
         }
         _ => None,
@@ -171,8 +164,9 @@ pub fn edit(cells: &AutomergeCells<'_>, me: ReplicaId, write: JsonWrite<'_>) -> 
         let (Some(content), Some(old), Some(paths)) = (content, &old, within) else { return Ok(None) };
         editor.read_again(content, enclosing_members(old, paths)).map(Some)
     };
-    let replaced = old.as_ref().or(cells.start.as_ref()).filter(|_| is_by_differences);
-    let edit = ContentEdit { set: whole.as_ref().or(new), old: replaced, steps, what: what.as_bytes() };
+    let replaced = old.as_ref().or(cells.start.as_ref());
+    let set = new.map(|new| NewValue { whole: whole.as_ref().unwrap_or(new), old: replaced, new });
+    let edit = ContentEdit { set, steps, what: what.as_bytes() };
     collaborative::draft_edit::<JsonContent>(cells, me, edit)
 }
 

@@ -129,7 +129,7 @@ pub fn edit(cells: &AutomergeCells<'_>, me: ReplicaId, steps: &[TextEdit<'_>]) -
     collaborative::draft_edit::<TextContent>(
         cells,
         me,
-        ContentEdit { set: set.as_ref(), old: None, steps, what: what.as_bytes() },
+        ContentEdit { set: set.as_ref().map(Into::into), steps, what: what.as_bytes() },
     )
 }
 

@@ -55,12 +55,26 @@ enum EditPayload {
     },
 }
 
+/// A write of the whole value.
+#[derive(Clone, Copy)]
+pub(in crate::crdt) struct NewValue<'a> {
+    pub whole: &'a Json,
+    /// The part of the value that changes, as it was, if the caller knows it. See [`AutomergeContent::set`].
+    pub old: Option<&'a Json>,
+    /// The same part of `whole`.
+    pub new: &'a Json,
+}
+
+impl<'a> From<&'a Json> for NewValue<'a> {
+    fn from(whole: &'a Json) -> Self {
+        Self { whole, old: None, new: whole }
+    }
+}
+
 /// An edit, in the terms that both field types share.
 pub(in crate::crdt) struct ContentEdit<'a, F> {
     /// If this is given, it first replaces the whole value.
-    pub set: Option<&'a Json>,
-    /// The value that `set` replaces, if the caller knows it. See [`AutomergeContent::set`].
-    pub old: Option<&'a Json>,
+    pub set: Option<NewValue<'a>>,
     /// Then these steps edit the result. They return the value after the edit, if they can tell it without reading the
     /// whole document.
     pub steps: F,
@@ -82,10 +96,10 @@ pub(in crate::crdt) fn draft_edit<C: AutomergeContent>(
 
     let mut changes = Vec::new();
     if let Some(start) = &cells.start {
-        changes.extend(set_whole::<C>(&mut document, None, start)?);
+        changes.extend(set_whole::<C>(&mut document, start.into())?);
     }
     if let Some(new) = edit.set {
-        changes.extend(set_whole::<C>(&mut document, edit.old, new)?);
+        changes.extend(set_whole::<C>(&mut document, new)?);
     }
     let actor = own_actor(cells, &mut document, me, edit.what);
     let result = (edit.steps)(document.set_actor(actor))?;
@@ -125,7 +139,7 @@ pub(in crate::crdt) fn draft_edit<C: AutomergeContent>(
     let content = after.content.as_ref().map(Content::to_json).unwrap_or_default();
     let full = SnapshotHeader::of(&snapshot).histories.pop_last().unwrap_or_default();
     let mut document = full.successor(&content).base(C::EMPTY)?;
-    set_whole::<C>(&mut document, None, &content)?;
+    set_whole::<C>(&mut document, (&content).into())?;
     let first = document.save();
     hashes.snapshots = BTreeSet::from([hash_entry(&first)]);
     hashes.previous = BTreeSet::from([hash_entry(&snapshot)]);
@@ -147,10 +161,9 @@ fn is_snapshot_due(cells: &AutomergeCells<'_>, change_len: usize) -> bool {
 /// Writes a whole value, by a change that is the same for all writers.
 fn set_whole<C: AutomergeContent>(
     document: &mut AutoCommit,
-    old: Option<&Json>,
-    new: &Json,
+    NewValue { whole, old, new }: NewValue<'_>,
 ) -> Result<Vec<u8>, EditError> {
-    let what = C::describe_set(document, old, new);
+    let what = C::describe_set(document, whole);
     let actor = derive_actor_id(&document.get_heads(), what.as_bytes());
     C::set(document.set_actor(actor), old, new)?;
     Ok(commit(document).unwrap_or_default())

@@ -252,3 +252,26 @@ fn an_edit_of_one_key_neither_reads_nor_copies_the_others() {
     let excerpt = read_within(&field.cells(), &paths.into_iter().collect());
     assert_eq!(excerpt, Some(json!({"hosts": {"host-7": "seven", "host-9": 9}})));
 }
+
+/// A host that is cut off while the gate opens goes on as before.
+#[test]
+fn equal_writes_on_both_sides_of_the_gate_count_once() {
+    let first = edited(&Field::default(), 1, &json!({"ports": [1, 2], "name": "a"}));
+    let write = |n: u8, is_gate_open: bool, patches: bool| {
+        let mut field = first.clone();
+        let mut value = read(&field.cells()).unwrap();
+        for (key, new) in [("name", json!(null)), ("ports", json!([1, 2, 3])), ("disk", json!({"sizes": [4]}))] {
+            json_patch::merge(&mut value, &json!({ key: new }));
+            let cells = AutomergeCells { rules: HistoryRules { is_gate_open, ..Default::default() }, ..field.cells() };
+            let draft = if patches { patch_within(&cells, &[key], &new) } else { set(&cells, replica(n), &value) };
+            drop(cells);
+            field = field.after(n, draft);
+        }
+        field
+    };
+    for (open_patches, closed_patches) in [(false, false), (false, true), (true, false), (true, true)] {
+        let merged = write(2, true, open_patches).joined(&write(3, false, closed_patches));
+        assert_eq!(read(&merged.cells()), Some(json!({"ports": [1, 2, 3], "disk": {"sizes": [4]}})));
+        assert!(siblings(&merged.cells()).is_empty());
+    }
+}
