@@ -8,7 +8,7 @@ pub use folkmoot_contract::LockView as LockStatus;
 use folkmoot_contract::boot_clock;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_core::engine::paxos::decision::{check_holder, check_lease, check_lock};
-use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, WAITERS_MAX, Waiter};
+use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Waiter};
 use folkmoot_core::engine::paxos::{LeaseState, QuorumError};
 use folkmoot_core::engine::{Now, Replica, paxos};
 use folkmoot_fleet::host::either;
@@ -121,7 +121,11 @@ impl RawLock {
             };
             let given = async { while passed.recv().await.is_ok_and(|request| request != place.request) {} };
             let next = timeout_at(deadline.into(), either(given, self.until_poll(&waiter, &mut polling, &has_left)));
-            let Err(woken) = either(&mut withdrawn, next).await else {
+            let woken = either(&mut withdrawn, next).await;
+            // The lock may have passed to other holders during the wait.
+            let seen = self.last_seen().filter(|lock| refusal != LockError::Full && lock.keeps_waiting(&waiter));
+            let refusal = seen.map_or(refusal, |lock| held_error(&lock));
+            let Err(woken) = woken else {
                 // The client will not repeat its request. So pass the lock on, if its turn has just come.
                 place.may_retry = false;
                 place.withdraw().await;
@@ -146,7 +150,7 @@ impl RawLock {
         polling: &mut Option<OwnedSemaphorePermit>,
         has_left: &impl Fn() -> F,
     ) {
-        let poll_at = Instant::now() + POLL_INTERVAL;
+        let mut poll_at = Instant::now() + POLL_INTERVAL;
         while polling.is_none() {
             let permit = self.node.inner.quorum_requests.polling_permit_of(&self.name).acquire_owned();
             match timeout(PLACE_CHECK_INTERVAL, permit).await {
@@ -155,16 +159,34 @@ impl RawLock {
                 Err(_) => {}
             }
         }
-        let takeable_at = Quorum::of(&self.node).lock_available_at(&self.name);
-        sleep_until(takeable_at.map_or(poll_at, |at| at.min(poll_at)).into()).await;
+        loop {
+            let takeable_at = Quorum::of(&self.node).lock_available_at(&self.name);
+            sleep_until(takeable_at.map_or(poll_at, |at| at.min(poll_at)).into()).await;
+            if self.has_lease_ended() || !self.must_wait(waiter).await || has_left().await {
+                return;
+            }
+            poll_at = Instant::now() + POLL_INTERVAL;
+        }
     }
 
-    /// True if the last answer of the voters showed a queue that has room and lacks this waiter, or a lease that has
-    /// ended since. The request that polls may have stalled.
+    /// True if the voters show that a request of this waiter would change nothing. That does not disturb the holder.
+    async fn must_wait(&self, waiter: &Waiter) -> bool {
+        let peeked = self.node.propose(&self.name, paxos::QuorumRequest::Peek).await;
+        matches!(peeked, Ok(paxos::QuorumReply::Peeked(lock)) if lock.keeps_waiting(waiter))
+    }
+
+    /// True if the last answer of the voters showed that this waiter can get further, or a lease that has ended since.
+    /// The request that polls may have stalled.
     fn may_advance(&self, waiter: &Waiter) -> bool {
-        let seen = self.node.read_replica(|replica| replica.consensus().last_seen_lock(&self.name));
-        let can_join = seen.is_some_and(|lock| lock.waiters.len() < WAITERS_MAX && !lock.waiters.contains(waiter));
-        can_join || Quorum::of(&self.node).lock_available_at(&self.name).is_some_and(|at| at <= Instant::now())
+        self.last_seen().is_some_and(|lock| !lock.keeps_waiting(waiter)) || self.has_lease_ended()
+    }
+
+    fn last_seen(&self) -> Option<paxos::Lock> {
+        self.node.read_replica(|replica| replica.consensus().last_seen_lock(&self.name))
+    }
+
+    fn has_lease_ended(&self) -> bool {
+        Quorum::of(&self.node).lock_available_at(&self.name).is_some_and(|at| at <= Instant::now())
     }
 
     /// Renews the lease. The new lease starts now.
@@ -384,6 +406,7 @@ pub(crate) fn lock_status(name: &str, lock: &paxos::Lock, replica: &Replica, now
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::engine::paxos::lock::WAITERS_MAX;
     use folkmoot_fleet::leases::HostRenewer;
 
     use super::*;
@@ -400,7 +423,9 @@ mod tests {
         let mut kept =
             spawn_renewal(HostRenewer(node.data().clone()), &grant, (lease - Duration::from_millis(100)) * 3 / 2);
         let renewed = async {
-            while leases::read_lock(node.data(), "l").await.unwrap().held.unwrap().renewal < 3 {
+            let mut leases_seen = std::collections::BTreeSet::new();
+            while leases_seen.len() <= 3 {
+                leases_seen.insert(leases::read_lock(node.data(), "l").await.unwrap().held.unwrap().renewal);
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };

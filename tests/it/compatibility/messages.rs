@@ -18,8 +18,8 @@ use folkmoot_core::engine::message::{
 };
 use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict};
 use folkmoot_core::engine::paxos::{
-    Ballot, ConfirmedWrites, ConsensusMessage, DeputyAnswer, DurabilityEvidence, ForwardedChange, FreedClock, Handover,
-    HandoverChange, Lock, StoreId,
+    AcceptedValue, Ballot, ConfirmedWrites, ConsensusMessage, DeputyAnswer, DurabilityEvidence, ForwardedChange,
+    FreedClock, Handover, HandoverChange, Lock, StoreId,
 };
 use serde_json::json;
 
@@ -245,7 +245,7 @@ fn samples() -> Vec<Message<'static>> {
         Message::Lacking { number: 8, nodes: [replica.node].into() },
         Message::PauseGossip(true),
     ];
-    let of_protocol_5 = of_protocol_5.into_iter().chain(forwarding(&replica).map(Message::Ballot));
+    let of_protocol_5 = of_protocol_5.into_iter().chain(about_contended_locks(&replica).map(Message::Ballot));
     let of_protocol_1 = ballots(&replica).into_iter().map(Message::Ballot).chain(others);
     of_protocol_1.chain(of_protocol_2).chain(of_protocol_3).chain(of_protocol_4).chain(of_protocol_5).collect()
 }
@@ -281,7 +281,7 @@ fn ballots(replica: &ReplicaId) -> Vec<ConsensusMessage> {
     serde_json::from_value(all).unwrap()
 }
 
-fn forwarding(replica: &ReplicaId) -> [ConsensusMessage; 3] {
+fn about_contended_locks(replica: &ReplicaId) -> [ConsensusMessage; 5] {
     let ballot = Ballot { round: 300, by: *replica };
     let change = ForwardedChange {
         change: LockChange::Release { token: 6 },
@@ -301,6 +301,12 @@ fn forwarding(replica: &ReplicaId) -> [ConsensusMessage; 3] {
         ConsensusMessage::Forward { register: "guard/a".into(), id: 8, change: change.into() },
         ConsensusMessage::Forwarded { id: 8, answer: decided.into() },
         ConsensusMessage::Forwarded { id: 8, answer: declined.into() },
+        ConsensusMessage::Peek { register: "guard/a".into(), id: 9, version: 7 },
+        ConsensusMessage::Peeked {
+            id: 9,
+            store: StoreId([3; 16]),
+            accepted: Some(AcceptedValue { ballot, value: vec![1, 2] }),
+        },
     ]
 }
 

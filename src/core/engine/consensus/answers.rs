@@ -194,14 +194,18 @@ fn persist_action(before: Option<&RegisterRecord>, question: &Question, now: Now
     Action::PersistBy { at_us: now.mono_us + wait_us.min(RENEWAL_WAIT_US_MAX) }
 }
 
-/// The length of the lease, if the question only renews it.
+/// The length of the lease, if the question only renews it. After another ballot, the same value may be the repeat of a
+/// grant, for which a client waits, and which a rival could overtake again.
 fn renewed_lease_ms(before: Option<&RegisterRecord>, question: &Question) -> Option<u64> {
-    let Question::Accept { value, .. } = question else { return None };
-    let mut renewed = before?.document_register()?;
-    let held = renewed.lock.held.as_mut()?;
-    held.renewal = held.renewal.checked_add(1)?;
-    let lease_ms = held.lease_ms;
+    let Question::Accept { ballot, value, .. } = question else { return None };
+    let follows_last_decision =
+        |it: &&RegisterRecord| it.accepted.as_ref().is_some_and(|it| it.ballot.next() == *ballot);
+    let mut renewed = before.filter(follows_last_decision)?.document_register()?;
     let proposed = DocumentRegister::decode(Some(value)).ok()?;
+    let renewal = proposed.lock.held.as_ref()?.renewal;
+    let held = renewed.lock.held.as_mut().filter(|held| held.renewal < renewal)?;
+    held.renewal = renewal;
+    let lease_ms = held.lease_ms;
     renewed.lock.handover.writes.clone_from(&proposed.lock.handover.writes);
     // The holder of such a lock is writing, and its next confirmation waits behind this renewal.
     let has_new_writes = !renewed.lock.confirmed.last.is_empty() && !renewed.lock.confirmed.are_stored;

@@ -10,7 +10,6 @@ use super::requests::{Origin, QueuedRequest, REQUEST_TIMEOUT_US, RunningRequest}
 use super::{Consensus, ConsensusContext};
 use crate::clock::NodeId;
 use crate::engine::hooks::Mutant;
-use crate::engine::paxos::ballot::URGENT_ROUNDS;
 use crate::engine::paxos::request::PreparedRequests;
 use crate::engine::paxos::{
     Answer, Ballot, ConsensusMessage, DocumentRegister, Promise, Proposal, ProposerStep, Question, QuorumError,
@@ -19,7 +18,7 @@ use crate::engine::paxos::{
 
 /// The time that the voters have to answer one question, in µs. When it expires, the proposer retries with a later
 /// ballot. The timeout is twice the sync time of a slow disk.
-const QUESTION_US: u64 = 1_000_000;
+pub(super) const QUESTION_US: u64 = 1_000_000;
 /// The maximum number of open questions to send to a voter that reconnects. Later attempts send the rest.
 const RESENT_MAX: usize = 64;
 /// The base delay before a proposer retries a failed attempt, in µs. The delay doubles with each failure, up to 32
@@ -27,25 +26,6 @@ const RESENT_MAX: usize = 64;
 const BACKOFF_US: u64 = 10_000;
 /// An attempt starts at most `1 << AHEAD_MAX` rounds after the highest known round.
 const AHEAD_MAX: u32 = 10;
-/// A holder's request that has lost twice gets an [urgent](Ballot::is_urgent) ballot, and other proposers then pause
-/// for this long, in µs. They would otherwise end the lease of a distant holder, or fail its writes, just by asking
-/// whether the lock is free. The pause covers a round trip to any place on earth.
-const PAUSE_US: u64 = 500_000;
-
-impl QueuedRequest {
-    /// True for the requests without which a holder loses its lock. A confirmation whose attempts have only run out of
-    /// time is waiting for its writes, so a pause of the others would not help it.
-    fn may_be_urgent(&self) -> bool {
-        self.is_renewal() || self.is_confirmation() && self.forwards.has_competitor
-    }
-
-    /// Begins a pause if the ballot of another proposer is urgent, and is new to this request.
-    fn give_way_if_urgent(&mut self, ballot: Ballot, now_us: u64) {
-        if ballot.is_urgent() && ballot.round > self.gave_way.0 {
-            self.gave_way = (ballot.round, now_us + PAUSE_US);
-        }
-    }
-}
 
 impl Consensus {
     /// Starts the next attempt of the register's running request.
@@ -56,13 +36,10 @@ impl Consensus {
         if self.pass_to_deputy(register, cx) {
             return;
         }
-        let promised = self.acceptor.get(register).map(|record| record.promised);
+        let gives_way = self.gives_way(register, cx.now.mono_us);
         let Some(running) = self.running.get_mut(register) else { return };
-        if let Some(ballot) = promised.filter(|ballot| ballot.by != self.id) {
-            running.current.give_way_if_urgent(ballot, cx.now.mono_us);
-        }
-        if running.current.gave_way.1 > cx.now.mono_us {
-            running.due_us = running.current.gave_way.1;
+        if gives_way {
+            running.due_us = cx.now.mono_us + BACKOFF_US;
             return;
         }
         running.attempts += 1;
@@ -94,6 +71,7 @@ impl Consensus {
         let mut requests = PreparedRequests {
             requests: running.batch().map(|queued| queued.request.clone()).collect(),
             proposer: self.id,
+            round: 0,
             voters_version: voters.version,
             follows_decision: true,
             floor: if cx.planted(Mutant::TokenGoesBack) { 0 } else { voters.floor() },
@@ -105,14 +83,16 @@ impl Consensus {
             promised <= Some(promise.ballot) && running.batch().all(|queued| queued.allows(promise.ballot))
         };
         if let Some(promise) = self.promises.take(register).filter(is_usable) {
+            requests.round = promise.ballot.round;
             match Proposal::resume(&counted, promise, requests) {
                 Ok(begun) => return Some(begun),
                 Err(unused) => requests = unused,
             }
         }
         requests.follows_decision = false;
-        let ballot = self.new_ballot(running);
+        let ballot = self.new_ballot(running, cx.now.mono_us);
         self.round = ballot.round;
+        requests.round = ballot.round;
         if let Some(promise) = self.promise_alone(register, ballot, cx) {
             match Proposal::resume(&counted, promise, requests) {
                 Ok(begun) => return Some(begun),
@@ -122,9 +102,9 @@ impl Consensus {
         Some(Proposal::new(counted, ballot, requests))
     }
 
-    fn new_ballot(&self, running: &RunningRequest) -> Ballot {
-        if running.current.may_be_urgent() && running.attempts > 2 {
-            return Ballot { round: (self.round + URGENT_ROUNDS / 2).next_multiple_of(URGENT_ROUNDS), by: self.id };
+    fn new_ballot(&self, running: &RunningRequest, now_us: u64) -> Ballot {
+        if running.is_urgent(now_us) {
+            return self.urgent_ballot();
         }
         // While this node waits to retry, a busy proposer advances by several rounds. So each attempt skips more rounds
         // than the previous attempt. Without this, frequent reads at one node would block the requests of all other
@@ -219,12 +199,6 @@ impl Consensus {
             self.ask_own_voter(register, ballot, cx);
         }
         let Some(running) = self.running.get_mut(register) else { return };
-        // A voter that has accepted the renewal has promised the next round, which is not urgent.
-        if let Answer::Refused { promised } = answer
-            && promised.by != self.id
-        {
-            running.current.give_way_if_urgent(promised, cx.now.mono_us);
-        }
         let Some(proposal) = running.proposal.as_mut().filter(|proposal| proposal.ballot() == ballot) else { return };
         let mut step = proposal.on_answer(voter, answer.clone());
         if cx.planted(Mutant::VoteCountedTwice) && step == ProposerStep::Wait {
@@ -304,6 +278,7 @@ impl Consensus {
         let was_unseen = self.acceptor.get(register).map(|record| record.promised) < self.latest_ballot(register);
         let Some(running) = self.running.get_mut(register) else { return };
         let was_only_outdated = was_unseen && running.attempts == 1 && !running.has_prepared;
+        running.was_overtaken = true;
         running.current.forwards.has_competitor |= !was_only_outdated;
         self.try_later(register, cx);
         if was_only_outdated {
@@ -329,7 +304,7 @@ impl Consensus {
             QuorumRequest::Reaccept => 2 * BACKOFF_US,
             _ => BACKOFF_US << running.attempts.min(5),
         };
-        running.due_us = cx.now.mono_us.max(running.current.gave_way.1) + most_us / 2 + draw % (most_us / 2);
+        running.due_us = cx.now.mono_us + most_us / 2 + draw % (most_us / 2);
     }
 
     /// Continues every request that is due.
@@ -352,6 +327,7 @@ impl Consensus {
             }
         }
         self.handle_peer_down(cx);
+        self.expire_peeks(cx.now.mono_us);
         self.expire_held_back(cx.now.mono_us);
     }
 

@@ -13,21 +13,24 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::requests::{Origin, QueuedRequest, RUNNING_MAX};
+use super::requests::{Origin, QueuedRequest, REQUEST_TIMEOUT_US, RUNNING_MAX};
 use super::{Consensus, ConsensusContext};
 use crate::clock::{NodeId, ReplicaId};
 use crate::engine::members::gate::LEVEL_OF_0_6;
 use crate::engine::paxos::lock::{LockChange, LockVerdict, RequestId};
 use crate::engine::paxos::message::{DeputyAnswer, ForwardedChange};
 use crate::engine::paxos::{
-    Ballot, ConsensusMessage, DocumentRegister, Lock, QuorumReply, QuorumRequest, QuorumRequestId,
+    Ballot, ConsensusMessage, DocumentRegister, Lock, QuorumReply, QuorumRequest, QuorumRequestId, Voters,
 };
 
-/// The time that a deputy has for its answer, on top of two round trips of the link, in µs. A waiter must still be able
-/// to claim its lock afterwards.
+/// The time that a deputy has for its answer, on top of its round trips, in µs. A waiter must still be able to claim its
+/// lock afterwards.
 const ANSWER_US: u64 = 500_000;
+/// One round trip to the deputy, and three from there to the voters: a change may have to wait for a decision and a
+/// renewal before it gets its own.
+const ANSWER_ROUND_TRIPS: u64 = 5;
 /// A forwarded change is valid for this many rounds after the highest one that its node knows.
-const ROUNDS_VALID: u64 = 1 << 12;
+pub(super) const ROUNDS_VALID: u64 = 1 << 12;
 /// A node proposes a change itself after this many deputies have declined it.
 const FORWARDS_MAX: u32 = 3;
 
@@ -163,12 +166,21 @@ impl Consensus {
         let change = Box::new(ForwardedChange { change, handover, round_max, releasing: queued.releasing });
         self.send(deputy, ConsensusMessage::Forward { register: register.to_string(), id: queued.id.0, change }, cx);
 
-        let round_trip_ms = cx.peers.established(&deputy).map_or(0, |link| link.probing.expected_round_trip_ms());
-        let due_us = cx.now.mono_us + ANSWER_US + 2_000 * round_trip_ms;
+        let due_us = cx.now.mono_us + self.answer_us(cx);
         queued.forwards.count += 1;
         let register = register.clone();
         let forwarded = ForwardedRequest { register, queued, deputy, round_max, due_us, withdrawal: None };
         self.forwarded.0.insert(forwarded.queued.id, forwarded);
+    }
+
+    /// How long this node waits for a deputy. It does not know how far the deputy is from the other voters, so it takes
+    /// its own slowest link to a voter for that. A node that gives up too early competes with the deputy, and so makes
+    /// it late for the other nodes too.
+    fn answer_us(&self, cx: &ConsensusContext<'_>) -> u64 {
+        let voters = self.voters.iter().flat_map(Voters::nodes);
+        let round_trips_ms =
+            voters.filter_map(|node| Some(cx.peers.established(&node)?.probing.expected_round_trip_ms()));
+        (ANSWER_US + ANSWER_ROUND_TRIPS * 1_000 * round_trips_ms.max().unwrap_or(0)).min(REQUEST_TIMEOUT_US * 2 / 3)
     }
 
     /// Takes the change of another node, as its deputy.

@@ -7,6 +7,7 @@
 //! | `requests`, `attempts` | the queue of each register; how this node asks the voters, and retries |
 //! | `promises`, `forwarding` | saves the first round trip; lets one voter propose all changes of a contended lock |
 //! | `rivals` | tells which registers other nodes are at work on; lets a request yield to them |
+//! | `peeking`, `urgency` | lets waiters read a lock without a ballot; lets a holder overtake the ballots of others |
 //! | `answers` | how this node answers as a voter |
 //! | `confirming` | lets votes wait for the writes under a lock; lets these writes share a decision |
 //! | `selection`, `transfer` | which members should vote; the change from one set of voters to another |
@@ -25,6 +26,7 @@ mod confirming;
 mod forwarding;
 mod freed;
 pub mod owners;
+mod peeking;
 mod promises;
 pub(in crate::engine) mod publish;
 mod requests;
@@ -37,6 +39,7 @@ mod survey;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod sweep;
 mod transfer;
+mod urgency;
 mod warnings;
 
 #[cfg(test)]

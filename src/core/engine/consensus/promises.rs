@@ -32,6 +32,8 @@ struct Remembered {
     value: Option<RegisterBytes>,
     /// The version of the voters that promised `ballot` to this node. `None` if the ballot is used, or is not its own.
     promised_by: Option<u64>,
+    /// The time at which a request has first had to wait for `ballot`, in µs.
+    awaited_since_us: Option<u64>,
 }
 
 impl PromiseCache {
@@ -55,11 +57,18 @@ impl PromiseCache {
         self.registers.get(register).map(|remembered| (remembered.ballot, remembered.value.clone()))
     }
 
+    /// The time since which the requests of this node have been waiting for the latest ballot of a register, in µs.
+    pub fn awaited_since_us(&mut self, register: &str, now_us: u64) -> u64 {
+        self.registers.get_mut(register).map_or(now_us, |remembered| *remembered.awaited_since_us.get_or_insert(now_us))
+    }
+
     fn insert(&mut self, register: &Arc<str>, ballot: Ballot, value: Option<RegisterBytes>, promised_by: Option<u64>) {
         let stamp = self.by_age.last_key_value().map_or(0, |(newest, _)| newest + 1);
         self.by_age.insert(stamp, register.clone());
-        if let Some(earlier) = self.registers.insert(register.clone(), Remembered { stamp, ballot, value, promised_by })
-        {
+        let same_ballot = self.registers.get(register).filter(|earlier| earlier.ballot == ballot);
+        let awaited_since_us = same_ballot.and_then(|earlier| earlier.awaited_since_us);
+        let remembered = Remembered { stamp, ballot, value, promised_by, awaited_since_us };
+        if let Some(earlier) = self.registers.insert(register.clone(), remembered) {
             self.by_age.remove(&earlier.stamp);
         }
         if self.registers.len() > REMEMBERED_MAX

@@ -52,9 +52,7 @@ pub(super) struct QueuedRequest {
     pub needs_document: bool,
     /// True if a voter had no room for the register.
     pub met_full_voter: bool,
-    /// The latest urgent round of another proposer that this request has met, and the end of the pause for it.
-    pub gave_way: (u64, u64),
-    /// True once an attempt asked voters to accept a value. From then on the value may be decided at any time.
+    /// True once an attempt asked voters to accept this change. From then on it may be decided at any time.
     pub accepting: bool,
     /// True once an attempt to release a lock has found its token valid.
     pub releasing: bool,
@@ -106,6 +104,8 @@ pub(super) struct RunningRequest {
     pub attempts: u32,
     /// True once a majority has answered a `Prepare` of this request.
     pub has_prepared: bool,
+    /// True once the voters have refused an attempt of this request.
+    pub was_overtaken: bool,
     pub queue: VecDeque<QueuedRequest>,
 }
 
@@ -138,7 +138,7 @@ impl RunningRequest {
         let Question::Accept { value, .. } = question else { return };
         let Some(replies) = self.proposal.as_ref().and_then(Proposal::verdict) else { return };
         for (queued, reply) in [&mut self.current].into_iter().chain(&mut self.companions).zip(replies) {
-            queued.accepting = true;
+            queued.accepting |= !reply.is_refusal_of_fields();
             queued.request.record_proposed(value);
             queued.releasing |= queued.is_release() && matches!(reply, QuorumReply::Lock(LockVerdict::Current(_)));
         }
@@ -153,7 +153,9 @@ impl Consensus {
         mut request: QuorumRequest,
         cx: &ConsensusContext<'_>,
     ) -> QuorumRequestId {
+        let register = format!("{DOCUMENT_REGISTER_PREFIX}{name}");
         match &mut request {
+            QuorumRequest::Peek => return self.begin_peek(&register, cx),
             QuorumRequest::Lock(change) | QuorumRequest::Handover(change, _) => {
                 self.allow_takeover_if_expired(name, change, cx)
             }
@@ -164,7 +166,7 @@ impl Consensus {
             QuorumRequest::Confirm(_) | QuorumRequest::PassOn(_) => {}
             QuorumRequest::Voters(_) | QuorumRequest::Reaccept | QuorumRequest::Prepare => {}
         }
-        self.propose_to_register(&format!("{DOCUMENT_REGISTER_PREFIX}{name}"), request, cx)
+        self.propose_to_register(&register, request, cx)
     }
 
     /// Allows an `Acquire` to take over the lock if this node saw no renewal for a full lease.
@@ -211,7 +213,6 @@ impl Consensus {
             request,
             begun_us: cx.now.mono_us,
             met_full_voter: false,
-            gave_way: (0, 0),
             accepting: false,
             releasing: false,
             forwards: Forwards::default(),
@@ -254,6 +255,7 @@ impl Consensus {
             own_question: None,
             attempts: 0,
             has_prepared: false,
+            was_overtaken: false,
             queue,
         };
         self.running.insert(register.clone(), running);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::confirming::HeldBackQuestions;
 use super::forwarding::ForwardedRequests;
+use super::peeking::Peek;
 use super::promises::PromiseCache;
 use super::requests::RunningRequest;
 use super::storage::ConsensusStorage;
@@ -118,6 +119,7 @@ pub struct Consensus {
     pub(super) last_request_id: u64,
     pub(super) running: BTreeMap<Arc<str>, RunningRequest>,
     pub(super) forwarded: ForwardedRequests,
+    pub(super) peeks: BTreeMap<QuorumRequestId, Peek>,
     pub(super) promises: PromiseCache,
     pub(super) lease_timers: LeaseTimers,
     pub(super) warnings: WarningWatch,
@@ -246,7 +248,8 @@ impl Consensus {
 
     /// The time when the consensus needs the next tick, in µs.
     pub(in crate::engine) fn due_us(&self) -> u64 {
-        let running = self.running.values().map(|running| running.due_us).min().unwrap_or(u64::MAX);
+        let peeks = self.peeks.values().map(|peek| peek.due_us);
+        let running = self.running.values().map(|running| running.due_us).chain(peeks).min().unwrap_or(u64::MAX);
         running.min(self.forwarded.due_us()).min(self.sweep.due_us()).min(self.warnings.due_us())
     }
 
@@ -277,6 +280,10 @@ impl Consensus {
                 self.on_forward(peer, &register.into(), id, *change, cx);
             }
             ConsensusMessage::Forwarded { id, answer } => self.on_deputy_answer(peer, QuorumRequestId(id), *answer, cx),
+            ConsensusMessage::Peek { register, id, version } => self.on_peek(peer, &register, id, version, cx),
+            ConsensusMessage::Peeked { id, store, accepted } => {
+                self.on_peeked(Voter { node: peer, store }, QuorumRequestId(id), accepted, cx);
+            }
             ConsensusMessage::Full { register } => self.on_full(&register),
             ConsensusMessage::List { version, after } => self.on_list(peer, version, after),
             ConsensusMessage::Listed { version, store, after, registers } => {

@@ -158,6 +158,7 @@ impl Consensus {
             sweep: RegisterSweep::default(),
             freed: FreedClock::default(),
             freed_revision: 0,
+            peeks: BTreeMap::new(),
             surveys: BTreeMap::new(),
             version_on_disk: 0,
             version_reported: 0,

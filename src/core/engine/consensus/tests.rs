@@ -2,8 +2,10 @@
 
 mod away;
 mod confirming;
+mod distant_holders;
 mod fields;
 mod forwarding;
+mod peeking;
 mod round_trips;
 mod stop;
 mod sweep;
@@ -232,6 +234,35 @@ fn the_minority_is_refused_at_once_and_the_majority_continues() {
     world.heal();
     world.settle();
     assert!(matches!(world.lock(0, LockChange::Renew { token: 1 }), LockVerdict::NotHolder(lock) if lock.token == 2));
+}
+
+/// One voter accepts a request that is never decided, and starts to time the lease. The client repeats the request
+/// later, and then counts its lease from the repeat.
+#[test]
+fn a_lease_is_not_timed_from_an_earlier_request_that_was_never_decided() {
+    for is_renewal in [true, false] {
+        let mut world = settled(4);
+        let holder = (0..4).find(|node| !world.is_voter(*node)).unwrap();
+        let [lone, others @ ..] = [1, 2, 3].map(|n| (holder + n) % 4);
+        let token = world.granted(holder, acquire_briefly(1));
+        let change = if is_renewal {
+            LockChange::Renew { token }
+        } else {
+            world.lock(holder, LockChange::Release { token });
+            acquire_briefly(2)
+        };
+        world.drain_wires();
+        world.ask_lock(holder, change.clone());
+        while world.deliver(holder, lone) {}
+        world.partition(&[holder], &[lone, others[0], others[1]]);
+        world.live(15);
+
+        world.heal_but(&[(holder.min(lone), holder.max(lone))]);
+        world.live(2);
+        assert!(matches!(world.lock(holder, change), LockVerdict::Current(_) | LockVerdict::Granted(_)));
+        world.live(10);
+        world.refused(lone, acquire(3));
+    }
 }
 
 #[test]

@@ -67,7 +67,7 @@ pub struct Holding {
     pub request: RequestId,
     /// The length of the lease, in milliseconds.
     pub lease_ms: u64,
-    /// Grows with every renewal. If it has not changed, the lock was not renewed.
+    /// Grows with every renewal, at least to the round of its ballot. If it has not changed, the lock was not renewed.
     pub renewal: u64,
     /// True if the lock was passed to this holder, and the holder has not claimed it yet.
     pub unclaimed: bool,
@@ -93,7 +93,7 @@ pub struct ExpiredGrant {
     pub request: RequestId,
     /// The fencing token that the holder got with its lease.
     pub token: u64,
-    /// The number of renewals that the lease had when it ran out.
+    /// The [`Holding::renewal`] of the lease that ran out.
     pub renewal: u64,
 }
 
@@ -190,6 +190,25 @@ impl Lock {
         }
     }
 
+    /// True if another client holds the lock, and this waiter has a place in the queue or can get none.
+    pub fn keeps_waiting(&self, waiter: &Waiter) -> bool {
+        self.held.as_ref().is_some_and(|held| !held.is_of(waiter))
+            && (self.waiters.len() >= WAITERS_MAX || self.waiters.iter().any(|other| other.is_same_request(waiter)))
+    }
+
+    /// Changes whenever a lease begins.
+    pub(super) fn grant_id(&self) -> Option<ExpiredGrant> {
+        Some(self.held.as_ref()?.as_expired(self.token))
+    }
+
+    /// Makes a new lease differ from that of every earlier ballot. A voter may have been timing the lease of an earlier
+    /// try of the same request, which was never decided. It would take the lock long before the holder's lease ends.
+    pub(super) fn mark_lease(&mut self, round: u64) {
+        if let Some(held) = &mut self.held {
+            held.renewal = held.renewal.max(round);
+        }
+    }
+
     /// True if this request ends the lease of another holder.
     pub(super) fn is_taken_over(&self, waiter: &Waiter, expired: Option<ExpiredGrant>) -> bool {
         self.held.as_ref().is_some_and(|held| !held.is_of(waiter) && expired == Some(held.as_expired(self.token)))
@@ -210,8 +229,7 @@ impl Lock {
             self.grant(waiter.clone(), false);
             return LockVerdict::Granted(self.clone());
         }
-        let is_same = |other: &Waiter| (other.request, &other.holder) == (waiter.request, &waiter.holder);
-        match self.waiters.iter().position(is_same) {
+        match self.waiters.iter().position(|other| other.is_same_request(waiter)) {
             Some(before) => LockVerdict::Waits { before, lock: self.clone() },
             None if !waits => LockVerdict::Held(self.clone()),
             None if self.waiters.len() >= WAITERS_MAX => LockVerdict::Full(self.clone()),
@@ -220,6 +238,12 @@ impl Lock {
                 LockVerdict::Waits { before: self.waiters.len() - 1, lock: self.clone() }
             }
         }
+    }
+}
+
+impl Waiter {
+    fn is_same_request(&self, other: &Self) -> bool {
+        (self.request, &self.holder) == (other.request, &other.holder)
     }
 }
 

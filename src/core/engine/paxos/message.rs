@@ -123,6 +123,19 @@ pub enum ConsensusMessage {
         id: u64,
         answer: Box<DeputyAnswer>,
     },
+    /// Asks for the accepted value of one register, without a ballot. Only sent once the gate is open for level 4.
+    Peek {
+        register: String,
+        /// Names the request in the answer.
+        id: u64,
+        version: u64,
+    },
+    /// The answer to `Peek`.
+    Peeked {
+        id: u64,
+        store: StoreId,
+        accepted: Option<AcceptedValue>,
+    },
 }
 
 /// A change of a contended lock, which one node asks another to propose for it.
@@ -168,6 +181,7 @@ impl ConsensusMessage {
             Self::Answer { store, .. }
             | Self::Listed { store, .. }
             | Self::Surveyed { store, .. }
+            | Self::Peeked { store, .. }
             | Self::Nominated { store, .. }
             | Self::Agreed { store, .. } => Some(*store),
             _ => None,
@@ -210,7 +224,10 @@ impl ConsensusMessage {
             Self::Nominated { conflict, value, .. } => {
                 name(conflict) && value.as_ref().is_none_or(|value| value.len() <= NOMINATION_MAX)
             }
-            Self::Full { register } => name(register),
+            Self::Full { register } | Self::Peek { register, .. } => name(register),
+            Self::Peeked { accepted, .. } => {
+                accepted.iter().all(|it| it.ballot.round < ROUND_MAX && it.value.len() <= WHOLE_VALUE_MAX)
+            }
             Self::Passed { .. } => true,
             Self::Forward { register, change, .. } => {
                 let fits = match &change.change {

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::lock::{ExpiredGrant, LockChange, LockVerdict};
+use super::lock::{ExpiredGrant, Lock, LockChange, LockVerdict};
 use super::{
-    AcceptedValue, ChangeResult, Confirmation, DecidedFields, DocumentRegister, FieldsChange, FieldsVerdict,
-    HandoverChange, RegisterChange, Voter, Voters,
+    AcceptedValue, ChangeResult, Confirmation, DecidedFields, DocumentRegister, FieldsChange, FieldsOutcome,
+    FieldsVerdict, HandoverChange, RegisterChange, Voter, Voters,
 };
 use crate::clock::ReplicaId;
 use crate::document::codec::{decode_serde, encode_serde};
@@ -34,6 +34,8 @@ pub enum QuorumRequest {
     Reaccept,
     /// Only gets the voters' promise, so that the next request needs one round trip.
     Prepare,
+    /// Reads a lock without a ballot, so that its holder keeps the voters' promise.
+    Peek,
 }
 
 /// The reply to a request that a majority of the voters has answered.
@@ -45,6 +47,8 @@ pub enum QuorumReply {
     Voters(Voters),
     Reaccepted,
     Prepared,
+    /// The lock after all earlier decisions. It may also have a later change that is never decided.
+    Peeked(Lock),
     /// All registers, as a majority has accepted them.
     Registers(Arc<Registers>),
     /// A newer version of this program wrote the register. This request did not change it.
@@ -94,6 +98,8 @@ pub struct PreparedRequests {
     /// Each is applied to the value that the one before it has left.
     pub requests: Vec<QuorumRequest>,
     pub proposer: ReplicaId,
+    /// The round of the ballot.
+    pub round: u64,
     /// The version of the voters that are asked.
     pub voters_version: u64,
     /// True if the requests are applied to a value that is known to be decided.
@@ -157,6 +163,7 @@ impl PreparedRequests {
                 None => ChangeResult::Keep(QuorumReply::Reaccepted),
             },
             QuorumRequest::Prepare => ChangeResult::Keep(QuorumReply::Prepared),
+            QuorumRequest::Peek => unreachable!("a peek has no ballot"),
         }
     }
 
@@ -177,7 +184,12 @@ impl PreparedRequests {
         let changed = before.change(self.floor, |guard| {
             let confirmed = &mut guard.lock.confirmed;
             confirmed.are_stored |= self.follows_decision && !confirmed.last.is_empty();
-            change(guard)
+            let earlier = guard.lock.grant_id();
+            let mut reply = change(guard);
+            if guard.lock.grant_id() != earlier {
+                [&mut guard.lock].into_iter().chain(reply.lock_mut()).for_each(|lock| lock.mark_lease(self.round));
+            }
+            reply
         });
         match (changed, rebuilt) {
             (ChangeResult::Keep(verdict), Some(value)) => ChangeResult::Write(value, verdict),
@@ -197,6 +209,21 @@ impl QuorumRequest {
             && let Ok(guard) = DocumentRegister::decode(Some(value))
         {
             change.proposed = change.proposed.into_iter().chain([guard.fields.version]).min();
+        }
+    }
+}
+
+impl QuorumReply {
+    /// True if a change of fields was not applied. Its ballot only completes the decision of another request.
+    pub(in crate::engine) fn is_refusal_of_fields(&self) -> bool {
+        matches!(self, Self::Fields(verdict) if !matches!(verdict.outcome, FieldsOutcome::Done | FieldsOutcome::Unknown))
+    }
+
+    fn lock_mut(&mut self) -> Option<&mut Lock> {
+        match self {
+            Self::Lock(verdict) => Some(verdict.lock_mut()),
+            Self::Fields(verdict) => Some(&mut verdict.register.lock),
+            _ => None,
         }
     }
 }
@@ -247,6 +274,7 @@ mod tests {
         let read = |floor| PreparedRequests {
             requests: vec![QuorumRequest::Lock(LockChange::Read)],
             proposer: ReplicaId { node: NodeId([1; 32]), incarnation: Incarnation([1; 16]) },
+            round: 101,
             voters_version: 1,
             follows_decision: false,
             floor,

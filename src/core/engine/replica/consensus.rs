@@ -131,7 +131,12 @@ impl Replica {
         match action {
             Action::Send { to, message } => {
                 let Some(link) = self.peers.link_mut(&to) else { return };
-                if matches!(message, ConsensusMessage::Question { .. } | ConsensusMessage::Forward { .. }) {
+                if matches!(
+                    message,
+                    ConsensusMessage::Question { .. }
+                        | ConsensusMessage::Forward { .. }
+                        | ConsensusMessage::Peek { .. }
+                ) {
                     link.probing.expect_answer();
                 }
                 if let Some(freed) = self.consensus.take_freed_update(link) {

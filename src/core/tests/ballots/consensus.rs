@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use folkmoot_core::engine::paxos::ballot::URGENT_ROUNDS;
 use folkmoot_core::engine::paxos::{
     Acceptor, Answer, Ballot, ChangeResult, Promise, Proposal, ProposerStep, Question, RegisterChange, Voters,
 };
@@ -29,6 +30,10 @@ struct Consensus {
     promises: Promises,
     /// If set, the first proposer has forwarded a change to the second one, and has then given up waiting for it.
     deputy: Option<Deputy>,
+    /// If true, the first proposer skips to an urgent round from its second attempt on.
+    is_urgent: bool,
+    /// The number of voters that a peek asks, if the model checks peeks.
+    peek_of: Option<u32>,
 }
 
 /// Says which answers of a voter wait for its disk.
@@ -135,6 +140,18 @@ impl Action {
     }
 }
 
+impl State {
+    /// What a peek can show if it asks so many voters: the value with the latest ballot among them.
+    fn peeks(&self, count: u32) -> impl Iterator<Item = &[u8]> {
+        let sets = (0..1_u32 << self.hosts.len()).filter(move |set| set.count_ones() == count);
+        sets.map(|set| {
+            let asked = (0..).zip(&self.hosts).filter(|(n, _)| set >> n & 1 == 1);
+            let accepted = asked.filter_map(|(_, host)| host.now.get("r")?.accepted.as_ref());
+            accepted.max_by_key(|accepted| accepted.ballot).map_or(&[][..], |accepted| &accepted.value)
+        })
+    }
+}
+
 fn question(asked: &Asked) -> Question {
     let (ballot, accepts, value) = asked.clone();
     match accepts {
@@ -160,6 +177,8 @@ impl Consensus {
             quorum_of: None,
             promises: Promises::Unused,
             deputy: None,
+            is_urgent: false,
+            peek_of: None,
         }
     }
 
@@ -188,6 +207,9 @@ impl Consensus {
         };
         let (proposal, question) = begun.unwrap_or_else(|change| {
             proposer.round += 1;
+            if self.is_urgent && n == 0 && proposer.attempts > 1 {
+                proposer.round = proposer.round.next_multiple_of(URGENT_ROUNDS);
+            }
             Proposal::new(self.set(n), Ballot { round: proposer.round, by: by(n) }, change)
         });
         proposer.proposal = Some(proposal);
@@ -300,6 +322,12 @@ impl Model for Consensus {
                 let mut decided = state.proposers.iter().flat_map(|proposer| &proposer.decided);
                 model.deputy.is_none() || decided.all(|list| *list != [0, 1])
             }),
+            // A voter's ballot never falls, so it changes nothing that the answers of a peek come at different times.
+            Property::always("a peek shows all decisions", |model: &Self, state: &State| {
+                let decided = || state.proposers.iter().flat_map(|proposer| &proposer.decided);
+                let mut peeks = model.peek_of.into_iter().flat_map(|count| state.peeks(count));
+                peeks.all(|shown| decided().all(|list| shown.starts_with(list)))
+            }),
             Property::sometimes("all are decided", |_, state: &State| {
                 state.proposers.iter().all(|proposer| !proposer.decided.is_empty())
             }),
@@ -310,7 +338,7 @@ impl Model for Consensus {
 #[test]
 #[ignore = "slow"]
 fn three_voters_and_two_proposers_decide_one_history_in_every_order_of_steps() {
-    let checker = Consensus::correct(3, 2).checker().spawn_dfs().join();
+    let checker = Consensus { peek_of: Some(2), ..Consensus::correct(3, 2) }.checker().spawn_dfs().join();
     checker.assert_properties();
     println!("{} states", checker.unique_state_count());
 }
@@ -403,4 +431,26 @@ fn a_deputy_without_a_last_round_applies_a_change_too_late() {
     let model = Consensus { attempts: [1, 2], deputy: Some(Deputy::Unfenced), ..Consensus::correct(3, 2) };
     let is_late = |seed| walk(&model, seed, STEPS).1.proposers[1].decided.contains(&vec![0, 1]);
     assert!((0..runs()).any(is_late));
+}
+
+#[test]
+fn a_peek_at_a_minority_misses_a_decision() {
+    let model = Consensus { peek_of: Some(1), ..Consensus::correct(3, 2) };
+    assert!((0..runs()).any(|seed| !walk(&model, seed, STEPS).0));
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
+fn urgent_ballots_and_peeks_keep_one_history_in_random_runs() {
+    let correct = Consensus::correct(3, 3);
+    let model = Consensus { attempts: [4, 2], promises: Promises::Used, is_urgent: true, peek_of: Some(2), ..correct };
+    let mut decided_when_urgent = 0;
+    for seed in 0..runs() {
+        let (holds, last) = walk(&model, seed, STEPS);
+        assert!(holds, "run {seed}: {last:?}");
+        let mut accepted = last.hosts.iter().filter_map(|host| host.now.get("r")?.accepted.as_ref());
+        decided_when_urgent +=
+            u64::from(accepted.all(|it| it.ballot.is_urgent()) && !last.proposers[0].decided.is_empty());
+    }
+    assert!(decided_when_urgent > 0);
 }

@@ -3,7 +3,9 @@
 
 mod consensus;
 mod fence;
+mod leases;
 mod reconfiguration;
+mod restarts;
 mod sweep;
 mod walk;
 
