@@ -1,7 +1,6 @@
 //! More nodes with workers must not make a queue slower. These tests measure that in virtual time, which counts round
 //! trips and syncs, and does not depend on the speed of the host.
 
-use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -49,6 +48,11 @@ impl Site {
         assert!(self.simulation.driver.world.finding.is_none(), "{:?}", self.simulation.driver.world.finding);
     }
 
+    fn is_voter(&self, node: usize) -> bool {
+        let replica = self.simulation.driver.world.hosts[node].replica().unwrap();
+        replica.consensus().is_voter(&replica.id().node)
+    }
+
     /// Pushes tasks at the first node.
     fn push(&mut self, count: usize) {
         let numbers = self.pushed..self.pushed + count;
@@ -63,8 +67,8 @@ impl Site {
     }
 
     /// Starts so many workers in all, at these nodes in turn.
-    fn start(&mut self, workers: usize, nodes: Range<usize>) {
-        for (n, node) in nodes.cycle().take(workers).enumerate() {
+    fn start(&mut self, workers: usize, nodes: &[usize]) {
+        for (n, &node) in nodes.iter().cycle().take(workers).enumerate() {
             let done = self.done.clone();
             self.simulation.driver.world.begin_flow(node, None, move |host| work(host, format!("w{node}-{n}"), done));
         }
@@ -94,12 +98,12 @@ async fn work(host: SimHost, worker: String, done: Arc<Mutex<Vec<usize>>>) {
 }
 
 /// The time for a backlog, and the number of tasks that each of the workers' nodes has done.
-fn backlog(mut site: Site, tasks: usize, workers: usize, nodes: Range<usize>) -> (u64, Vec<usize>) {
+fn backlog(mut site: Site, tasks: usize, workers: usize, nodes: &[usize]) -> (u64, Vec<usize>) {
     site.push(tasks);
     site.pass_ms(2_000);
-    site.start(workers, nodes.clone());
+    site.start(workers, nodes);
     let took_ms = site.finish_ms();
-    (took_ms, nodes.map(|node| locked(&site.done).iter().filter(|it| **it == node).count()).collect())
+    (took_ms, nodes.iter().map(|node| locked(&site.done).iter().filter(|it| *it == node).count()).collect())
 }
 
 /// Nodes that start at the same moment cannot know of each other. A loser needs a round trip to find other tasks, and two
@@ -109,45 +113,70 @@ const ROUND_TRIPS_LOST_MAX: u64 = 3;
 #[test]
 fn the_same_workers_are_as_fast_at_three_nodes_as_at_one() {
     for (round_trip_ms, tasks, workers) in [(ROUND_TRIP_MS, 45, 3), (ROUND_TRIP_MS, 60, 12), (200, 45, 3)] {
-        let (alone_ms, _) = backlog(Site::new(3, round_trip_ms, 1), tasks, workers, 0..1);
-        let (spread_ms, shares) = backlog(Site::new(3, round_trip_ms, 1), tasks, workers, 0..3);
+        let (alone_ms, _) = backlog(Site::new(3, round_trip_ms, 1), tasks, workers, &[0]);
+        let (spread_ms, shares) = backlog(Site::new(3, round_trip_ms, 1), tasks, workers, &[0, 1, 2]);
         let allowed_ms = alone_ms + ROUND_TRIPS_LOST_MAX * round_trip_ms;
         assert!(spread_ms <= allowed_ms, "{workers} workers: {spread_ms} ms against {alone_ms}");
         assert!(shares.iter().all(|share| *share >= tasks / 6), "a node starves: {shares:?}");
     }
 }
 
-/// The times for a backlog if one, two or three of the last members have so many workers each.
-fn times_with_more_nodes(members: usize, workers: usize, seed: u64) -> [u64; 3] {
-    [1, 2, 3].map(|nodes| {
+/// The times for a backlog if one, two or three nodes have so many workers each. They are all voters, or none is.
+fn times_with_more_nodes(are_voters: bool, tasks: usize, workers: usize, seed: u64) -> [u64; 3] {
+    [1, 2, 3].map(|count| {
+        let members = if are_voters { 3 } else { 8 };
         let site = Site::new(members, ROUND_TRIP_MS, seed);
-        backlog(site, 60 * workers, nodes * workers, members - 3..members - 3 + nodes).0
+        let nodes = Vec::from_iter((0..members).filter(|node| site.is_voter(*node) == are_voters).take(count));
+        assert_eq!(nodes.len(), count);
+        backlog(site, tasks, count * workers, &nodes).0
     })
 }
 
 #[test]
 #[ignore = "slow"]
-fn each_further_voter_with_workers_makes_a_queue_faster() {
-    for (seed, workers) in (1..).zip([1, 1, 2]) {
-        let times = times_with_more_nodes(3, workers, seed);
-        assert!(times.is_sorted_by(|fewer, more| more < fewer), "seed {seed}: {times:?}");
+fn each_further_node_with_workers_makes_a_queue_faster() {
+    for are_voters in [true, false] {
+        for (seed, workers) in (1..).zip([1, 1, 2]) {
+            let times = times_with_more_nodes(are_voters, 60 * workers, workers, seed);
+            assert!(times.is_sorted_by(|fewer, more| more < fewer), "voters: {are_voters}, seed {seed}: {times:?}");
+        }
     }
 }
 
-/// These members see no ballots, so they need longer to divide a queue. In one as short as this, three of them can
-/// therefore be slower than two: see docs/limits.md.
 #[test]
 #[ignore = "slow"]
-fn several_members_without_a_vote_are_faster_than_one() {
-    for (seed, workers) in (1..).zip([1, 1, 2]) {
-        let [one, two, three] = times_with_more_nodes(8, workers, seed);
-        assert!(two < one && three < one, "seed {seed}: {one}, {two} and {three} ms");
+fn further_members_without_a_vote_lose_only_their_first_round_trips_in_a_short_queue() {
+    for (seed, workers) in (1..).zip([1, 1, 4]) {
+        let times = times_with_more_nodes(false, 20 * workers, workers, seed);
+        let is_as_fast = |fewer: &u64, more: &u64| *more <= fewer + ROUND_TRIPS_LOST_MAX * ROUND_TRIP_MS;
+        assert!(times.is_sorted_by(is_as_fast), "seed {seed}: {times:?}");
     }
+}
+
+/// The first node leaves ballots behind, for the tasks that it has prepared. They look like those of a rival.
+#[test]
+#[ignore = "slow"]
+fn a_member_without_a_vote_keeps_the_order_of_a_queue_that_another_node_has_left() {
+    let mut site = Site::new(8, ROUND_TRIP_MS, 1);
+    site.push(20);
+    let claimed = Arc::new(Mutex::new(Vec::new()));
+    for node in Vec::from_iter((0..8).filter(|node| !site.is_voter(*node)).take(2)) {
+        site.pass_ms(2_000);
+        let claimed = claimed.clone();
+        site.simulation.driver.world.begin_flow(node, None, move |host| async move {
+            for _ in 0..10 {
+                let claim = Queue::on(host.clone(), "q").claim("w", LEASE, LEASE).await.unwrap().unwrap();
+                locked(&claimed).push(claim.task.id);
+            }
+        });
+        site.pass_ms(2_000);
+    }
+    assert_eq!(*locked(&claimed), Vec::from_iter((0..20).map(|n| format!("job-{n}"))));
 }
 
 #[test]
 fn idle_workers_at_other_nodes_do_not_delay_a_new_task() {
-    let wait_ms = |nodes: Range<usize>| {
+    let wait_ms = |nodes: &[usize]| {
         let mut site = Site::new(3, ROUND_TRIP_MS, 1);
         site.start(nodes.len(), nodes);
         let one_task = |_| {
@@ -157,7 +186,7 @@ fn idle_workers_at_other_nodes_do_not_delay_a_new_task() {
         };
         (0..8).map(one_task).max().unwrap()
     };
-    let (alone_ms, spread_ms) = (wait_ms(0..1), wait_ms(0..3));
+    let (alone_ms, spread_ms) = (wait_ms(&[0]), wait_ms(&[0, 1, 2]));
     // Another node may get the task, which first has to travel there. But nobody pays for a lost ballot.
     assert!(spread_ms < alone_ms + ROUND_TRIP_MS, "{spread_ms} ms against {alone_ms}");
 }

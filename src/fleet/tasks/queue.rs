@@ -20,7 +20,7 @@ use folkmoot_core::engine::paxos::decision::check_lease;
 use super::attempts::ClaimKey;
 use super::offline::{self, TURN};
 use super::queue_index::{Pick, Turn, Wish};
-use super::{Claim, PAUSED, Task, TaskError, Tasks, check_queue, check_worker, retention};
+use super::{Claim, PAUSED, Task, TaskError, TaskState, Tasks, check_queue, check_worker, retention};
 use crate::deciding::DecideError;
 use crate::host::{Host, either, locked, timeout_at};
 use crate::leases::LockError;
@@ -223,7 +223,10 @@ impl<H: Host> Queue<H> {
                     self.note_lost(&picked.pick);
                 }
                 Err(TaskError::Claimed { .. } | TaskError::Contended(_)) => self.note_lost(&picked.pick),
-                Err(TaskError::State { state, .. }) if state.is_held() => self.note_lost(&picked.pick),
+                // A quick worker of another node may even have finished the task.
+                Err(TaskError::State { state, .. }) if state.is_held() || state == TaskState::Done => {
+                    self.note_lost(&picked.pick);
+                }
                 // The task was deleted or has ended.
                 Err(TaskError::NotFound(_) | TaskError::Write(WriteError::NotFound { .. })) => {}
                 Err(

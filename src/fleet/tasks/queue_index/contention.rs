@@ -32,6 +32,8 @@ const TURN_MS_MIN: u64 = 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Proposer {
     Nobody,
+    /// This node has no vote, so it does not see the ballots of others.
+    Unseen,
     ThisNode,
     OtherNode,
 }
@@ -161,7 +163,7 @@ pub(super) struct Share {
 impl Share {
     pub fn includes(&self, place: &Place, proposer: Proposer) -> bool {
         let is_own = match proposer {
-            Proposer::Nobody => self.distance(&place.1) < self.length,
+            Proposer::Nobody | Proposer::Unseen => self.distance(&place.1) < self.length,
             Proposer::ThisNode => true,
             Proposer::OtherNode => false,
         };
@@ -169,10 +171,11 @@ impl Share {
     }
 
     /// True if this node, which has run out of tasks, may take one of another share that is ready since `since_ms`. The
-    /// wait differs from node to node. A node that has asked for an old task gets that time too, for it is about to
-    /// finish its share.
+    /// wait differs from node to node. A node that may have asked for an old task gets that time too, for it is about
+    /// to finish its share.
     pub fn has_waited_for(&self, id: &str, proposer: Proposer, since_ms: i64, now_ms: u64) -> bool {
-        let since_ms = if proposer == Proposer::OtherNode { since_ms.max(self.active_ms as i64) } else { since_ms };
+        let may_be_taken = matches!(proposer, Proposer::OtherNode | Proposer::Unseen);
+        let since_ms = if may_be_taken { since_ms.max(self.active_ms as i64) } else { since_ms };
         now_ms.saturating_sub_signed(since_ms) as f64 >= self.turn_ms as f64 * (1.0 + 2.0 * self.distance(id))
     }
 

@@ -188,7 +188,8 @@ impl QueueIndex {
         };
         let id = id.to_owned();
         let wanted = self.tasks[id.as_str()].requires.clone();
-        let yields = host.read_replica(|replica| may_yield(replica, &id, share.is_some()));
+        let ballots_are_new = share.is_some() || self.is_untouched(&id);
+        let yields = host.read_replica(|replica| may_yield(replica, &id, ballots_are_new));
         let pick = Pick { turn, yields, ..self.hide(host, id, &offer, &wanted.needs) };
 
         if turn != Turn::Others && !wish.is_offline && self.note_pick(&pick, now_ms) {
@@ -208,6 +209,13 @@ impl QueueIndex {
     /// The share of this node in the first of the queues that is contended.
     pub(super) fn share(&mut self, wish: &Wish<'_>, own_name: impl Fn() -> String, now_ms: u64) -> Option<Share> {
         wish.queues.iter().find_map(|queue| self.queues.get_mut(queue)?.contention.share(&own_name, now_ms))
+    }
+
+    /// True if no worker has been at work in the task's queue since the task is ready. Then no node has had a reason to
+    /// ask the voters about it, unless it is claiming the task right now.
+    fn is_untouched(&self, id: &str) -> bool {
+        let task = &self.tasks[id];
+        !task.is_counted && self.queues.get(&task.queue).is_some_and(|queue| queue.worked_ms < Some(task.since_ms))
     }
 
     /// Returns true if it is time to prepare further tasks.
@@ -457,19 +465,20 @@ fn name_of(id: &str) -> String {
 
 fn proposer(replica: &Replica, id: &str) -> Proposer {
     match replica.consensus().last_proposer(&name_of(id)) {
-        None => Proposer::Nobody,
+        None if replica.consensus().is_voter(&replica.id().node) => Proposer::Nobody,
+        None => Proposer::Unseen,
         Some(node) if node == replica.id().node => Proposer::ThisNode,
         Some(_) => Proposer::OtherNode,
     }
 }
 
-fn may_yield(replica: &Replica, id: &str, is_contended: bool) -> bool {
+fn may_yield(replica: &Replica, id: &str, ballots_are_new: bool) -> bool {
     // Two nodes that kept yielding the same task to each other would never get it.
     if proposer(replica, id) == Proposer::OtherNode {
         return false;
     }
     // A member without a vote cannot tell a rival from an old ballot, which is no reason to leave the exact order.
-    is_contended || replica.consensus().is_voter(&replica.id().node)
+    ballots_are_new || replica.consensus().is_voter(&replica.id().node)
 }
 
 /// Merges sorted lists. It reads no more of them than its caller takes.
