@@ -83,7 +83,7 @@ named! {
 /// How a three-way merge treats the list at a path: as one value, as a set, or as objects that are matched by a key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum ListRule {
-    /// The list is one value.
+    /// The elements have no identity. Changes of different stretches of the list merge, as in `diff3`.
     #[default]
     Atomic,
     /// Elements are added and removed. Their order has no meaning.
