@@ -9,7 +9,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use folkmoot_core::engine::paxos::ballot::URGENT_ROUNDS;
 use folkmoot_core::engine::paxos::{
     Acceptor, Answer, Ballot, ChangeResult, Promise, Proposal, ProposerStep, Question, RegisterChange, Voters,
 };
@@ -208,7 +207,7 @@ impl Consensus {
         let (proposal, question) = begun.unwrap_or_else(|change| {
             proposer.round += 1;
             if self.is_urgent && n == 0 && proposer.attempts > 1 {
-                proposer.round = proposer.round.next_multiple_of(URGENT_ROUNDS);
+                proposer.round = (proposer.round..).find(|&round| Ballot { round, by: by(n) }.is_urgent()).unwrap();
             }
             Proposal::new(self.set(n), Ballot { round: proposer.round, by: by(n) }, change)
         });
