@@ -33,7 +33,7 @@ settings! {
         .default_help("`$XDG_DATA_HOME/folkmoot` or `~/.local/share/folkmoot`; for the user root, `/var/lib/folkmoot`")
         => ToBuilder(Builder::data_dir);
 
-    /// The node's name, unique in its cluster. It is also the id of the host's worker.
+    /// The node's name, unique in its cluster. It is also the id of the worker that the node registers for its host.
     ///
     /// `workers/<name>` describes this host.
     name: String = one("NAME", parse::name)
@@ -63,7 +63,7 @@ settings! {
     /// The address at which other hosts reach this node, if it is not the one that the node listens on. Without a port,
     /// the port of --listen applies.
     ///
-    /// It makes `0.0.0.0:7118` the default of `listen`. See [advertise an address](nat.md#advertise-an-address).
+    /// If you set this, `listen` defaults to `0.0.0.0:7118`. See [advertise an address](nat.md#advertise-an-address).
     advertise: Vec<String> = list("HOST[:PORT]", parse::advertise)
         .default_help("the addresses of the listener, and those that peers observe")
         => ToBuilder(|node, addresses| addresses.into_iter().fold(node, Builder::advertise));
@@ -120,7 +120,7 @@ settings! {
         .default_help("the node issues its own certificates")
         => ToSetup(|setup, file| setup.tls_cert = file);
 
-    /// The PEM file with the private key for --tls-cert. Only its owner and its group may be able to read it.
+    /// The PEM file with the private key for --tls-cert. The node refuses a file that all users can read.
     tls_key: Option<PathBuf> = optional_path("FILE", parse::pem_path)
         => ToSetup(|setup, file| setup.tls_key = file);
 
@@ -149,10 +149,11 @@ settings! {
 
     /// The store: sled, redb, or memory (all data is lost when the node stops).
     ///
-    /// With `memory`, a restart also loses the node's votes, and `/readyz` succeeds before it votes again. Before you
-    /// restart the next voter, wait until `folkmoot members ls --voters` shows a higher version than before the
-    /// restart, without `changing`. Otherwise the cluster can lose its quorum and need `folkmoot members recover`.
-    /// `sled` and `redb` write equally fast. You cannot change the store of an existing data directory.
+    /// With `memory`, a restart also loses the node's votes, and `/readyz` succeeds before it votes again. So note the
+    /// version that `folkmoot members ls --voters` shows before you restart a voter. Restart the next voter only when
+    /// that version has risen and the output does not say `changing`. Otherwise the cluster can lose its quorum and
+    /// need `folkmoot members recover`. `sled` and `redb` write equally fast. You cannot change the store of an
+    /// existing data directory.
     store: StoreKind = one("sled|redb|memory", str::parse).default("sled")
         => ToBuilder(Builder::store);
 
@@ -181,7 +182,7 @@ settings! {
     history_size: Parsed<u64> = one("SIZE", parse::size).default("2GiB")
         => ToSetup(|setup, size| setup.history.bytes = size.value);
 
-    /// The size of the data directory. Near it, the node deletes old history, and then old checkpoints.
+    /// The maximum size of the data directory. Near this size, the node deletes old history, and then old checkpoints.
     ///
     /// Set it if other programs share the disk. See [disk](operate.md#plan-the-disk).
     disk_budget: Option<Parsed<u64>> = optional("SIZE", parse::size)
@@ -225,7 +226,7 @@ settings! {
         => ToSetup(|setup, ttl| setup.cache.ttl = duration(ttl));
 
     /// The addresses that health checks of services may connect to: loopback, private, internal (both), public, none,
-    /// or a network like 10.1.0.0/16. Allow only what every writer may reach.
+    /// or a network like 10.1.0.0/16. Any client that can register a service can make the node connect to them.
     ///
     /// See [targets](../fleet/services.md#restrict-the-targets).
     check_targets: Vec<CheckTarget> = list("TARGET", str::parse).default("internal")
@@ -290,17 +291,18 @@ settings! {
     ephemeral: bool = switch()
         => ToSetup(|setup, on| setup.is_ephemeral = on);
 
-    /// End the membership of this node if the voters cannot reach it for this long. The default is 72h, or 5m for an
-    /// ephemeral node.
+    /// End the membership of this node if the voters cannot reach it for this long.
     ///
     /// The minimum is `5s`. If the node returns, it is a member again, and its writes arrive.
     expire_after: Option<Millis> = optional("DURATION", parse::patience)
+        .default_help("`72h`, or `5m` for an ephemeral node")
         => ToBuilder(|node, time| node.expire_after(time.map(duration)));
 
-    /// Let the cluster forget this node, if it is ephemeral, this long after it has expired or left. The default is 24h.
+    /// Let the cluster forget this node, if it is ephemeral, this long after it has expired or left.
     ///
     /// The minimum is `5s`. If the node returns later, it [joins as a new member](autoscaling.md#forgotten-hosts).
     forget_after: Option<Millis> = optional("DURATION", parse::patience)
+        .default_help("`24h`")
         => ToBuilder(|node, time| node.forget_after(time.map(duration)));
 
     /// Write checkpoints to this directory, or to s3://BUCKET/PREFIX. Choose a place that survives the loss of this
