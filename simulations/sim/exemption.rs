@@ -68,8 +68,8 @@ exemptions! {
         "The header `Folkmoot-Clock-Dropped` then tells you what another node may lack: old writes that you have \
          read (`reads`), or also your own oldest writes (`writes`).";
     StableWritesMissing, "a new or restored node serves a session without writes that all others have", "limits.md",
-        "A node that is cut off just after it has joined, or whose disk was restored and that reaches only such nodes, \
-         can lack some of them, and still serves the session.";
+        "A node can still lack some of these writes, and serve the session without them, if it was cut off just after \
+         it joined. So can a node whose disk was restored, if it reaches only nodes that lack them too.";
     DiskSetBack, "a renewal, a drain or a capacity is lost, because its host's disk was set back", "guarantees.md",
         "So can a restored disk, or the discard of its writes.";
     LostHealthResults, "a service is stale, because the network has lost its results", "guarantees.md",
@@ -83,8 +83,8 @@ exemptions! {
     UnawaitedIncrement, "a counter is wrong after a late increment of a former member", "data/merges.md",
         "The cluster had stopped waiting for the increment, because its node was evicted or forgotten.";
     UnawaitedRenewal, "an expired document is freed although an absent host has renewed it", "guarantees.md",
-        "An expired document does come back if that host had renewed it, unless the host is ephemeral and has \
-         expired itself.";
+        "An expired document does come back if that host had renewed it, unless the host is ephemeral and its \
+         membership has ended.";
     EditsDiscarded, "the reference model stops following a document whose late edits are discarded",
         "data/conflicts.md",
         "**The edit is discarded after 7 days,** or when somebody creates the document again.";
