@@ -77,7 +77,7 @@ exemptions! {
     AgedByClock, "a wrong clock makes a health result stale, or ends an idempotency key early", "limits.md",
         "After a restart or a catch-up, only wall clocks tell the age of a write.";
     RestartIntoPast, "a host with a slow clock restarts, and writes into a past that looked final", "data/history.md",
-        "So can a host that restarts with a clock that is behind, until it meets a member.";
+        "A host that restarts with its clock behind can also write into the past, until it reaches another member.";
     SkewedPartitionReport, "the report of a partition is wrong, because the clocks differ", "cluster/partitions.md",
         "clocks that differ by seconds can make one partition look like several";
     UnawaitedIncrement, "a counter is wrong after a late increment of a former member", "data/merges.md",
