@@ -71,7 +71,7 @@ exemptions! {
         "A node can still lack some of these writes, and serve the session without them, if it was cut off just after \
          it joined. So can a node whose disk was restored, if it reaches only nodes that lack them too.";
     DiskSetBack, "a renewal, a drain or a capacity is lost, because its host's disk was set back", "guarantees.md",
-        "So can a restored disk, or the discard of its writes.";
+        "Restoring a node's disk, or discarding its writes, also takes the node back.";
     LostHealthResults, "a service is stale, because the network has lost its results", "guarantees.md",
         "A read shows only what this node has received.";
     AgedByClock, "a wrong clock makes a health result stale, or ends an idempotency key early", "limits.md",
@@ -91,15 +91,14 @@ exemptions! {
     UnknownBase, "a node does not know the base of a merge", "data/conflicts.md",
         "In the last three cases, a resolver that needs the base cannot decide.";
     ConflictListBehind, "the list of conflicts is behind the state", "data/conflicts.md",
-        "Keep rules cheap, because slow ones delay the list of conflicts, and searches use no index until that list \
-         is current.";
+        "Slow rules make the list of conflicts lag behind the writes, and while it lags, searches use no index.";
     FinalPastChanged, "a member that returns writes into a past that looked final", "data/history.md",
         "Expired and evicted members are not waited for, so one that returns can change a past that looked final.";
     WriteBeyondFence, "a write beyond a fence spreads", "cluster/replicas.md",
         "**Writes that another node has already applied stay**, and spread to all nodes, so overwrite them if they \
          are wrong.";
     ReclaimedPlacement, "a placement is void, because another node took back its right", "fleet/capacity.md",
-        "Do so on the worker's own node, because only the reservations known there stay valid";
+        "Run them on the worker's own node, because any reservation that your node does not know becomes void";
     MessageCopied, "a message that was sent at two nodes is shown again", "fleet/messages.md",
         "If you repeat a send on the other side of a partition, the receiver may get both copies";
     LateMessage, "a message with a time to live comes after a later one", "fleet/messages.md",
@@ -119,6 +118,5 @@ exemptions! {
     DeletionRepeated, "an operator repeats the deletion of a VM, which had failed half-way", "fleet/vms.md",
         "If `rm` fails after that, the VM stays in the list but cannot start, so repeat the command.";
     LostHostEvicted, "an operator evicts a lost member before the check for leftovers", "limits.md",
-        "While a member is absent, and in a counter with a `ttl_ms`, the shares of all further starts and of \
-         forgotten members stay too.";
+        "No shares are merged while a member is absent, or in a counter with a `ttl_ms`.";
 }
