@@ -9,7 +9,7 @@ use crate::conflict::CustomResolvers;
 /// joins a cluster.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The name of this node. Two live nodes never have the same name.
+    /// The name of this node. It must be unique in the cluster.
     pub name: String,
     /// A random value, new at each start of the process (rule R4).
     pub incarnation: Incarnation,

@@ -12,7 +12,7 @@ use super::hooks::Hooks;
 use super::keys::{Ed25519, NodeKeys};
 use super::members::gate::{FEATURE_LEVEL, OUTDATED};
 use super::members::probes::SILENT;
-use super::message::{Message, PROTOCOL, PROTOCOL_OF_0_5};
+use super::message::{Lane, Message, PROTOCOL, PROTOCOL_OF_0_5};
 use super::rows::persist::{DiskWrite, StoreTree};
 use super::work::uncounted;
 use super::{
@@ -407,6 +407,34 @@ impl TestCluster {
             self.dial();
             self.drain_wires();
             self.advance_time(100);
+        }
+    }
+
+    /// Lets time pass in which the data from `senders` to `receiver` waits, and all other messages arrive.
+    pub fn congest(&mut self, senders: &[usize], receiver: usize, ms: u64) {
+        let mut waiting = vec![VecDeque::new(); senders.len()];
+        for _ in 0..ms / 200 {
+            for (&sender, waiting) in senders.iter().zip(&mut waiting) {
+                let peer = self.id(sender);
+                for (link, bytes) in self.wires.remove(&(sender, receiver)).unwrap_or_default() {
+                    match Message::lane(&bytes) {
+                        Lane::Data => waiting.push_back((link, bytes)),
+                        Lane::Control => self.input(receiver, Input::Message { peer, link, bytes }),
+                    }
+                }
+                if let Some(&(link, _)) = waiting.front() {
+                    self.input(receiver, Input::Backlog { peer, link });
+                }
+            }
+            let mut free = Vec::from_iter(self.wires.keys().copied());
+            free.retain(|(from, to)| *to != receiver || !senders.contains(from));
+            while free.iter().any(|&(from, to)| self.deliver(from, to)) {}
+            (0..self.nodes.len()).for_each(|node| self.sync(node));
+            self.advance_time(200);
+        }
+        for (&sender, mut waiting) in senders.iter().zip(waiting) {
+            waiting.extend(self.wires.remove(&(sender, receiver)).unwrap_or_default());
+            self.wires.insert((sender, receiver), waiting);
         }
     }
 

@@ -77,3 +77,34 @@ async fn a_join_over_a_thin_link_keeps_its_progress_and_its_locks() {
     }
     assert_eq!(oak.cluster().await["collections"]["import"], Value::Null);
 }
+
+#[tokio::test]
+#[ignore = "needs root, `ip` and /dev/net/tun"]
+async fn a_checkpoint_over_a_thin_link_gets_its_registers_and_delays_no_lock() {
+    assert_eq!(obstacle(), None);
+    let room = Cluster::start_alone(0).await;
+    let hosts = Hosts::new(2, Network { kilobytes_per_s: 16, ..Network::default() }, 1).unwrap();
+    let seats = hosts.seats();
+    let launch = |host: usize, name| Launch::new(room.dir(), name, "sled").open_on(&seats[host]);
+    let voter = launch(0, "oak").start().await;
+    let oak = &voter.http;
+    oak.ask("PUT", "/v1/schemas/bulk", &[], json!({ "fields": { "data": { "type": "quorum" } } })).await.ok();
+    // These registers need six seconds on the link.
+    for n in 0..100 {
+        oak.put(&format!("bulk/d{n}"), json!({})).await.ok();
+        oak.ask_voters("PATCH", &format!("/v1/docs/bulk/d{n}?durability=quorum"), noise()).await.ok();
+    }
+    let member = launch(1, "ash").joining(&voter.launch.listen).start().await;
+    let ash = &member.http;
+    ash.shows("/v1/cluster", |view| view["lacks_data"] == false).await;
+    ash.shows("/v1/voters", |voters| voters["quorum"] == true).await;
+
+    let locks = async {
+        for n in 0..5 {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            ash.post(&format!("/v1/locks/l{n}"), json!({ "holder": "h", "lease_ms": 5_000 })).await.ok();
+        }
+    };
+    let (checkpoint, ()) = tokio::join!(ash.post("/v1/checkpoints", json!({})), locks);
+    assert_eq!(checkpoint.ok()["quorum"], true);
+}

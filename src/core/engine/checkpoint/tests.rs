@@ -12,7 +12,7 @@ use crate::crdt::Value;
 use crate::document::{Edit, Write};
 use crate::engine::paxos::lock::RequestId;
 use crate::engine::paxos::message::LISTED_MAX;
-use crate::engine::paxos::{FieldsChange, QuorumReply, Registers};
+use crate::engine::paxos::{FieldsChange, QuorumReply, QuorumRequestId, QuorumResult, Registers};
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{CheckpointContents, Event};
 
@@ -50,11 +50,29 @@ fn survey(net: &mut TestCluster, node: usize) -> Option<Arc<Registers>> {
     let asked = net.nodes[node].replica.read_registers(net.now);
     net.carry_out(node);
     net.run(3_000);
-    let answer = net.nodes[node].events.iter().find_map(|event| match event {
+    let answer = outcome_of(net, node, asked).expect("every survey ends");
+    if let Ok(QuorumReply::Registers(registers)) = answer { Some(registers) } else { None }
+}
+
+fn outcome_of(net: &TestCluster, node: usize, asked: QuorumRequestId) -> Option<QuorumResult> {
+    net.nodes[node].events.iter().find_map(|event| match event {
         Event::Answered { id, outcome } if *id == asked => Some(outcome.as_ref().clone()),
         _ => None,
-    });
-    if let Ok(QuorumReply::Registers(registers)) = answer.expect("every survey ends") { Some(registers) } else { None }
+    })
+}
+
+/// Node 0 begins a survey of registers that it has missed, on links that let only control messages through.
+fn congested_survey(ms: u64) -> (TestCluster, QuorumRequestId) {
+    let mut net = settled(3);
+    net.partition(&[0], &[1, 2]);
+    (0..LISTED_MAX).for_each(|n| decide_host(&mut net, 1, &format!("vms/{n}"), "ash"));
+    net.settle();
+    net.heal();
+    net.settle();
+    let asked = net.nodes[0].replica.read_registers(net.now);
+    net.carry_out(0);
+    net.congest(&[1, 2], 0, ms);
+    (net, asked)
 }
 
 #[test]
@@ -156,6 +174,21 @@ fn voters_send_only_the_registers_that_differ() {
     };
     // The ballot of one register has 48 bytes.
     assert!(sent_bytes(TestCluster::new(3)) < LISTED_MAX * 48 / 10);
+}
+
+#[test]
+fn the_pages_of_a_survey_wait_behind_votes_and_the_survey_waits_for_them() {
+    let (mut net, asked) = congested_survey(10_000);
+    assert!(outcome_of(&net, 0, asked).is_none(), "the survey has ended before its pages could arrive");
+    net.settle();
+    let Some(Ok(QuorumReply::Registers(registers))) = outcome_of(&net, 0, asked) else { panic!("the survey failed") };
+    assert_eq!(registers.keys().filter(|name| name.starts_with("guard/vms/")).count(), LISTED_MAX);
+}
+
+#[test]
+fn a_survey_ends_although_its_links_stay_busy() {
+    let (net, asked) = congested_survey(30_000);
+    assert!(matches!(outcome_of(&net, 0, asked), Some(Err(_))));
 }
 
 #[test]

@@ -26,6 +26,8 @@ use crate::engine::paxos::{
 const SURVEYS_MAX: usize = 4;
 /// A survey fails if no voter answers for this long, in µs.
 const SILENCE_US: u64 = 2_000_000;
+/// The same while a voter's link is busy, because a page waits behind the other data. The voter may not answer at all.
+const BUSY_SILENCE_US: u64 = 20_000_000;
 /// An answer ends after the register that brings it to this size.
 const PAGE_BYTES: usize = 128 << 10;
 
@@ -36,10 +38,17 @@ pub(super) struct RegisterSurvey {
     /// The voters that have sent all their registers.
     complete: BTreeSet<Voter>,
     registers: Registers,
-    due_us: u64,
+    /// The time of the last answer, or of the start.
+    answered_us: u64,
 }
 
 impl RegisterSurvey {
+    fn is_overdue(&self, cx: &ConsensusContext<'_>) -> bool {
+        let is_busy = |node: &NodeId| cx.peers.established(node).is_some_and(|link| link.is_busy(cx.now));
+        let limit_us = if self.voters.nodes().iter().any(is_busy) { BUSY_SILENCE_US } else { SILENCE_US };
+        cx.now.mono_us >= self.answered_us + limit_us
+    }
+
     fn lacks(&self, name: &str, accepted: &AcceptedValue) -> bool {
         self.registers.get(name).is_none_or(|known| known.ballot < accepted.ballot)
     }
@@ -99,9 +108,8 @@ impl Consensus {
             Ok(_) if self.surveys.len() >= SURVEYS_MAX => self.end_survey(id, Err(QuorumError::Busy)),
             Ok(voters) => {
                 let nodes = Vec::from_iter(voters.nodes());
-                let due_us = cx.now.mono_us + SILENCE_US;
-                let survey = RegisterSurvey { voters, complete: BTreeSet::new(), registers: Registers::new(), due_us };
-                self.surveys.insert(id, survey);
+                let (complete, registers) = (BTreeSet::new(), Registers::new());
+                self.surveys.insert(id, RegisterSurvey { voters, complete, registers, answered_us: cx.now.mono_us });
                 self.request_page(id, &nodes, None, cx);
             }
         }
@@ -173,7 +181,7 @@ impl Consensus {
         let most = cx.config.limits.registers_max * cx.config.limits.voters;
         let is_wanted = |survey: &&mut RegisterSurvey| survey.voters.contains(&voter) && survey.registers.len() <= most;
         let Some(survey) = self.surveys.get_mut(&id).filter(is_wanted) else { return };
-        survey.due_us = cx.now.mono_us + SILENCE_US;
+        survey.answered_us = cx.now.mono_us;
         for (name, accepted) in registers {
             self.round = self.round.max(accepted.ballot.round);
             if survey.lacks(&name, &accepted) {
@@ -192,7 +200,7 @@ impl Consensus {
 
     /// Runs on every tick.
     pub(in crate::engine) fn expire_surveys(&mut self, cx: &ConsensusContext<'_>) {
-        let expired = self.surveys.iter().filter(|(_, survey)| survey.due_us <= cx.now.mono_us);
+        let expired = self.surveys.iter().filter(|(_, survey)| survey.is_overdue(cx));
         for id in expired.map(|(id, _)| *id).collect::<Vec<QuorumRequestId>>() {
             self.end_survey(id, Err(QuorumError::Unknown));
         }

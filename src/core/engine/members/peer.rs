@@ -69,9 +69,7 @@ impl Peers {
 
     /// True if an answer of this peer would probably take long: its link is busy or far, or it has fallen silent.
     pub(in crate::engine) fn is_slow(&self, id: &NodeId, now: Now) -> bool {
-        let is_quick = |link: &Link| {
-            now.mono_ms() >= link.backlog_until_ms && link.probing.expected_round_trip_ms() < SLOW_ROUND_TRIP_MS
-        };
+        let is_quick = |link: &Link| !link.is_busy(now) && link.probing.expected_round_trip_ms() < SLOW_ROUND_TRIP_MS;
         !self.get(id).is_some_and(|peer| peer.liveness == Liveness::Alive && peer.established().is_some_and(is_quick))
     }
 
@@ -406,6 +404,11 @@ impl Link {
         if self.established || matches!(message, Message::Hello(_) | Message::Refuse(_) | Message::Base(_)) {
             self.wire.send((peer, self.id), message, table, out);
         }
+    }
+
+    /// True if data of the peer waits for the link.
+    pub(in crate::engine) fn is_busy(&self, now: Now) -> bool {
+        now.mono_ms() < self.backlog_until_ms
     }
 
     /// False if the peer must get new ops by a catch-up instead.

@@ -14,6 +14,9 @@ pub enum Lane {
     Data,
 }
 
+/// The first byte of an encoded [`ConsensusMessage::Surveyed`].
+const SURVEYED: u8 = 12;
+
 impl Message<'_> {
     /// The lane of an encoded message.
     pub fn lane(bytes: &[u8]) -> Lane {
@@ -24,6 +27,8 @@ impl Message<'_> {
             SYNC_START | PART | SYNC_CHUNK | SYNC_PIECE | SYNC_SYMBOLS | SYNC_FOUND => Lane::Data,
             // The receiver keeps only the latest clock report. Ahead of the batches, that one might never be covered.
             CLOCK_REPORT => Lane::Data,
+            // A checkpoint reads all registers from several voters at once, which would fill a thin link for seconds.
+            BALLOT if bytes.get(2) == Some(&SURVEYED) => Lane::Data,
             _ => Lane::Control,
         }
     }

@@ -37,7 +37,7 @@ impl Puller {
         if cx.config.planted(Mutant::NeverAskedAgain) {
             return;
         }
-        let is_busy = |peer: &Peer| peer.established().is_some_and(|link| cx.now.mono_ms() < link.backlog_until_ms);
+        let is_busy = |peer: &Peer| peer.established().is_some_and(|link| link.is_busy(cx.now));
         let mut expected = cx.state.clock().clone();
         for author in cx.peers.values().filter(|peer| is_busy(peer)).filter_map(|peer| peer.replica) {
             cx.state.replica_table().slot(&author).into_iter().for_each(|slot| expected.set(slot, Dot::SEQ_MAX));

@@ -3,8 +3,7 @@
 use serde_json::json;
 
 use crate::document::Write;
-use crate::engine::Input;
-use crate::engine::message::{Lane, Message};
+use crate::engine::message::Message;
 use crate::engine::test_cluster::TestCluster;
 
 const DOCUMENTS: usize = 300;
@@ -148,27 +147,10 @@ fn assert_estimate_is_close(mut world: TestCluster) {
     assert!(progress.left_bytes.unwrap().abs_diff(left) < left / 10, "{progress:?}, but {left} bytes were left");
 }
 
-/// Lets time pass in which the data from node 0 to node 2 waits, and all other messages arrive.
-fn congest(world: &mut TestCluster, ms: u64) {
-    let peer = world.id(0);
-    for _ in 0..ms / 200 {
-        let wire = world.wires.remove(&(0, 2)).unwrap_or_default();
-        let (mut data, control): (std::collections::VecDeque<_>, _) =
-            wire.into_iter().partition(|(_, bytes)| Message::lane(bytes) == Lane::Data);
-        control.into_iter().for_each(|(link, bytes)| world.input(2, Input::Message { peer, link, bytes }));
-        world.input(2, Input::Backlog { peer, link: data[0].0 });
-        while [(0, 1), (1, 0), (1, 2), (2, 1), (2, 0)].into_iter().any(|(from, to)| world.deliver(from, to)) {}
-        (0..3).for_each(|node| world.sync(node));
-        world.advance_time(200);
-        data.extend(world.wires.remove(&(0, 2)).unwrap_or_default());
-        world.wires.insert((0, 2), data);
-    }
-}
-
 #[test]
 fn a_slow_session_does_not_stall_but_gives_way_to_another_peer() {
     let mut world = half_way(&[0, 1], &[2]);
-    congest(&mut world, 60_000);
+    world.congest(&[0], 2, 60_000);
     world.heal_but(&[(0, 1)]);
     while world.deliver(2, 1) | world.deliver(1, 2) {}
     assert_eq!(world.replica(2).sync().puller().current().map(|(peer, _)| peer), Some(world.id(0)));
@@ -184,7 +166,7 @@ fn ops_that_wait_for_a_busy_link_are_not_pulled() {
     let pulls = world.replica(2).statistics().pulls;
     world.put(0, "things/late", json!({"text": ""}));
     world.advance_time(10);
-    congest(&mut world, 10_000);
+    world.congest(&[0], 2, 10_000);
     assert_eq!(world.replica(2).statistics().pulls, pulls);
     // The batch never comes, and the link is not busy any more.
     world.wires.entry((0, 2)).or_default().retain(|(_, bytes)| Message::kind(bytes) != "batch");
