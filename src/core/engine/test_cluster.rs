@@ -433,6 +433,7 @@ impl TestCluster {
             self.advance_time(200);
         }
         for (&sender, mut waiting) in senders.iter().zip(waiting) {
+            assert!(!waiting.is_empty(), "node {sender} had no data to hold back");
             waiting.extend(self.wires.remove(&(sender, receiver)).unwrap_or_default());
             self.wires.insert((sender, receiver), waiting);
         }
