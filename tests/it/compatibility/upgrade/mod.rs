@@ -1,9 +1,10 @@
 //! This version meets real nodes of the previous one. `just deep compatibility` builds that version, and names it in
 //! `FOLKMOOT_PREVIOUS`. `FOLKMOOT_OUTDATED` names the version before it, which is refused.
 //!
-//! This file tests who may join whom. [`rolling`], [`tasks`] and [`vms`] upgrade a working cluster host by host,
-//! and [`directories`] skips a version.
+//! This file tests who may join whom. [`rolling`], [`tasks`], [`vms`] and [`capacity`] upgrade a working cluster
+//! host by host, and [`directories`] skips a version.
 
+mod capacity;
 mod directories;
 mod rolling;
 mod tasks;
