@@ -123,12 +123,16 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
     await until('the result', () => ask(first, 'POST', 'tasks/train/complete', { token }));
   });
   // A link that flaps can add a newer report.
-  let found;
+  let reports, found;
   await until('a report names the task', async () => {
     const { items } = await ask(first, 'GET', 'partitions');
-    const reports = await Promise.all(items.map(({ id }) => ask(first, 'GET', `partitions/${encodeURIComponent(id)}`)));
+    reports = await Promise.all(items.map(({ id }) => ask(first, 'GET', `partitions/${encodeURIComponent(id)}`)));
     found = reports.find(({ complete, findings }) => complete && findings.ran_twice);
     return found;
+  }).catch(async (cause) => {
+    const { attempts } = await ask(first, 'GET', 'tasks/train');
+    const { items: records } = await ask(first, 'GET', 'docs/partition_findings');
+    throw new Error(`no report names the task: ${JSON.stringify({ attempts, records, reports })}`, { cause });
   });
   await open(`partition?${new URLSearchParams({ id: found.id })}`);
   const attempts = /lost west at node-3.*lease lost.*done east at node-1/s;
