@@ -143,6 +143,8 @@ mod leased;
 pub mod leases;
 mod links;
 mod locks;
+#[cfg(test)]
+mod lost_lease_tests;
 mod merges;
 mod messages;
 mod metrics;

@@ -22,15 +22,15 @@ const ROUND_TRIP_MS: u64 = 20;
 const LEASE: Duration = Duration::from_secs(60);
 
 /// A cluster with one queue, whose nodes are all equally far apart.
-struct Site {
-    simulation: Simulation,
+pub(super) struct Site {
+    pub simulation: Simulation,
     pushed: usize,
     /// The node of each task that is done.
     done: Arc<Mutex<Vec<usize>>>,
 }
 
 impl Site {
-    fn new(nodes: usize, round_trip_ms: u64, seed: u64) -> Self {
+    pub fn new(nodes: usize, round_trip_ms: u64, seed: u64) -> Self {
         let delay_ms = round_trip_ms / 2;
         let text = format!(
             "version = 1\nname = 'queue'\nextra_faults = false\ncluster.nodes = {nodes}\nworkload.rate = 0\n\
@@ -43,7 +43,7 @@ impl Site {
         site
     }
 
-    fn pass_ms(&mut self, ms: u64) {
+    pub fn pass_ms(&mut self, ms: u64) {
         self.simulation.run_until(self.simulation.driver.world.now_us + ms * 1_000);
         assert!(self.simulation.driver.world.finding.is_none(), "{:?}", self.simulation.driver.world.finding);
     }
@@ -54,7 +54,7 @@ impl Site {
     }
 
     /// Pushes tasks at the first node.
-    fn push(&mut self, count: usize) {
+    pub fn push(&mut self, count: usize) {
         let numbers = self.pushed..self.pushed + count;
         self.pushed += count;
         self.simulation.driver.world.begin_flow(0, None, move |host| async move {

@@ -21,6 +21,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::findings::{FindingKind, LostLease, Record};
 use crate::host::Host;
+use crate::tasks::attempts::unrecorded_loss;
 use crate::tasks::offline::OFFLINE_AFTER;
 use crate::tasks::{self, Task};
 use crate::vms;
@@ -32,7 +33,7 @@ const REQUEST_DELAY_US: u64 = 200_000;
 
 /// False if no partition can have harmed this task.
 pub fn is_remarkable(task: &Task) -> bool {
-    task.attempts.iter().any(is_suspect)
+    task.attempts.iter().any(is_suspect) || unrecorded_loss(task).is_some()
 }
 
 fn is_suspect(attempt: &Attempt) -> bool {

@@ -75,6 +75,16 @@ impl<H: Host> Tasks<H> {
         Attempt { outcome: Outcome::Lost, ended_ms: Some(self.host.now().wall_ms), ..attempt.clone() }
     }
 
+    /// Writes the entry of an [unrecorded loss](unrecorded_loss). Any node does this, because the voter that took the
+    /// task back may have crashed, or may learn of its decision only after the next claim.
+    pub(crate) fn record_loss(&self, task: &Task) {
+        if let Some(attempt) = unrecorded_loss(task)
+            && let Err(error) = self.record_settled(&task.id, self.lost(attempt))
+        {
+            tracing::debug!(task = task.id, %error, "the lost lease is not recorded");
+        }
+    }
+
     /// Writes an attempt that a node has saved without the voters.
     pub(super) fn record_provisional(&self, id: &str, attempt: Attempt) -> Result<(), TaskError> {
         self.record(id, &Attempt { provisional: true, ..attempt })
@@ -114,6 +124,15 @@ impl<H: Host> Tasks<H> {
         }
         Ok(())
     }
+}
+
+/// The attempt from which the voters have taken the task back, if no entry says so yet.
+pub(crate) fn unrecorded_loss(task: &Task) -> Option<&Attempt> {
+    // A node that still hears the worker has the last word.
+    let attempt = task.latest_attempt().filter(|it| it.outcome == Outcome::Lost && !it.provisional)?;
+    // A report would have set `ended_under`. A deletion or a retry would have lowered the number of attempts.
+    let is_taken_back = task.ended_under.is_none() && task.attempt == attempt.number && !task.is_expired();
+    (is_taken_back && attempt.ended_ms.is_none()).then_some(attempt)
 }
 
 /// The name of this node, which stands in the attempts that it serves.

@@ -179,7 +179,10 @@ pub fn has_ended(task: &Task, token: u64, ended: &Ended) -> bool {
 /// Takes the task from a worker whose lease ended.
 pub fn take_back(task: &Task, take: Take) -> Result<Decision, TaskError> {
     check(task, task.state.is_held(), "taken back", "claimed or running")?;
-    Ok(Decision { take: Some(take), release: true, ..lose(task) })
+    let mut decision = lose(task);
+    // This tells a loss from a report until the attempt has its entry.
+    decision.set.push(("ended_under".to_owned(), None));
+    Ok(Decision { take: Some(take), release: true, ..decision })
 }
 
 /// Ends the attempt of a worker that was lost.

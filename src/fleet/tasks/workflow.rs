@@ -227,7 +227,10 @@ impl<H: Host> Tasks<H> {
         let address = address(id)?;
         let mut is_fresh = false;
         for _ in 0..TRIES_MAX {
-            let decision = match plan(&self.decided(id)?) {
+            let task = self.decided(id)?;
+            // The next decision may erase the evidence.
+            self.record_loss(&task);
+            let decision = match plan(&task) {
                 // This node may not know the current state yet.
                 Err(TaskError::State { .. }) if !is_fresh => {
                     read_decided(&self.host, &address).await?;
@@ -271,15 +274,8 @@ impl<H: Host> Tasks<H> {
             }
             Ok(self.with_writes(task, None, decision))
         };
-        let before = self.decided(id)?;
-        let (task, decided) = self.decide(id, plan).await?;
-        let attempt_id = decided.fields.get(task::ATTEMPT_ID).and_then(Json::as_str).unwrap_or_default();
-        // A node that still hears the worker has the last word.
-        if let Some(attempt) = task.attempt_with(attempt_id).or(before.attempt_with(attempt_id))
-            && !attempt.provisional
-        {
-            self.record_settled(id, self.lost(attempt))?;
-        }
+        let (task, _) = self.decide(id, plan).await?;
+        self.record_loss(&self.decided(id)?);
         Ok(task)
     }
 

@@ -57,6 +57,9 @@ async fn record_tasks<H: Host>(tasks: &Tasks<H>) {
             return;
         }
         for id in &ids {
+            if let Ok(task) = tasks.decided(id) {
+                tasks.record_loss(&task);
+            }
             evidence::record_task(&tasks.host, id);
         }
         tasks.host.sleep(STEP_PAUSE).await;
