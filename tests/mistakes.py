@@ -154,7 +154,8 @@ def misspelled_rule():
 
 
 def most_rules():
-    force("schemas/items", {"rules": [{"name": f"r{n}", "check": f"doc.size < -{n} * 1000000"} for n in range(1, 65)]})
+    rules = [{"name": f"r{n}", "check": f"doc.size < -{n} * 1000000", "enforce": False} for n in range(1, 65)]
+    force("schemas/items", {"rules": rules})
     until(lambda: works() and waiting() == [4_096 + 64] * 2, "full list")
     keeps_working()
     remove("schemas/items")
@@ -162,7 +163,7 @@ def most_rules():
 
 def slowest_rules():
     check = loops(36, "{numbers}.all(a, {numbers}.all(b, a + b >= 0)) && doc.size < 0")
-    force("schemas/items", {"rules": [{"name": f"r{n}", "check": check} for n in range(64)]})
+    force("schemas/items", {"rules": [{"name": f"r{n}", "check": check, "enforce": False} for n in range(64)]})
     keeps_working()
     agree()
     nodes[1].stop()

@@ -102,7 +102,9 @@ fn add_commands(command: &Command, path: &str, paths: &mut BTreeSet<String>) {
 async fn normal_cluster() -> Cluster {
     let mut cluster = Cluster::busy().await;
     let dir = cluster.dir().to_owned();
-    let host = |name: &str| open(Launch::new(&dir, name, "sled")).with("--host-report=on");
+    // Other tests add addresses to this host. A link through one of them would break when its test ends.
+    let host =
+        |name: &str| open(Launch::new(&dir, name, "sled")).with("--host-report=on").with("--advertise=127.0.0.1");
     cluster.launch(host("voter-0")).await;
     let string = invite(&cluster[VOTER]).await;
     let others = [

@@ -135,7 +135,7 @@ async fn a_node_with_a_blocked_log_continues_and_shuts_down_cleanly() {
     let http = Http::new(&format!("http://{api}"));
     until("the node", LIMIT, async || http.send("GET", "/readyz", &[], "").await.map(drop).map_err(|e| e.to_string()))
         .await;
-    let rules = json!({ "rules": [{ "name": "r", "check": "doc.a < 0" }] });
+    let rules = json!({ "rules": [{ "name": "r", "check": "doc.a < 0", "enforce": false }] });
     http.ask("PUT", "/v1/schemas/c", &[], rules).await.ok();
     // Each document breaks the rule, which is logged. A pipe holds 64 KiB.
     for n in 0..1_000 {
