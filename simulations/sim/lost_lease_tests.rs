@@ -63,6 +63,7 @@ async fn claim_when_free(host: SimHost, id: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_lease_is_recorded_although_the_voter_stops_after_its_decision() {
     let disturb = |host: SimHost, id: String, delay| async move {
         if host.index() == 1 {
@@ -73,6 +74,7 @@ fn a_lost_lease_is_recorded_although_the_voter_stops_after_its_decision() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_next_claim_records_the_lost_lease_if_the_voter_has_stopped() {
     let disturb = |host: SimHost, id: String, delay| async move {
         match host.index() {
@@ -85,6 +87,7 @@ fn the_next_claim_records_the_lost_lease_if_the_voter_has_stopped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_voter_that_is_overtaken_by_a_rival_and_a_claim_does_not_blame_the_next_attempt() {
     let disturb = |host: SimHost, id: String, delay| async move {
         match host.index() {

@@ -335,7 +335,7 @@ mod tests {
         let mut events = server.events("/v1/watch?prefix=jobs/", "").await;
         let (name, start, _) = events.next().await.unwrap();
         assert_eq!(name, "ready");
-        server.json("PUT", "/v1/docs/tasks/t", json!({})).await;
+        server.json("PUT", "/v1/docs/notes/t", json!({})).await;
         server.json("PUT", "/v1/docs/jobs/a", json!({"n": 1})).await;
         let (name, id, data) = events.next().await.unwrap();
         assert_eq!((&*name, &data["position"]), ("put", &json!(id)));
@@ -409,7 +409,7 @@ mod tests {
         let (_running, stopping) = tokio::sync::watch::channel(false);
         let mut events = std::pin::pin!(events(subject, start, changes, RequestLimits::of(64).events, stopping));
         events.next().await.unwrap();
-        server.json("PUT", "/v1/docs/tasks/t", json!({})).await;
+        server.json("PUT", "/v1/docs/notes/t", json!({})).await;
         // The next event is the keep-alive, which comes after `KEEP_ALIVE`.
         let event = String::from_utf8(events.next().await.unwrap().to_vec()).unwrap();
         let position: Position = event.lines().find_map(|line| line.strip_prefix("id: ")).unwrap().parse().unwrap();

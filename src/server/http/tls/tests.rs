@@ -101,7 +101,7 @@ async fn unfinished_handshakes_do_not_block_other_clients_and_end_at_the_deadlin
         assert_eq!(server.get("/healthz").await.status, 200);
     }
     let mut client = connect(&server).await;
-    send(&mut client, "PUT /v1/docs/vms/a", &json!({}));
+    send(&mut client, "PUT /v1/docs/notes/a", &json!({}));
     assert!(rest(&mut client).starts_with("HTTP/1.1 200"));
 
     let start = Instant::now();
