@@ -242,12 +242,15 @@ async fn a_lock_fails_with_the_cause_if_its_voter_has_no_room_for_votes() {
     cluster.launch(Launch::new(&volume.0, "full", "sled")).await;
     cluster.add("sled").await;
     cluster.all_joined().await;
-    cluster[1].cli(&["lock", "acquire", "before"]).await.ok();
+    let token = cluster[1].cli(&["lock", "acquire", "before", "--lease", "10m"]).await;
     fill(&volume.0.join("ballast"));
     // These writes use up the space that the voter's log has reserved.
     put(&cluster[1].http, 0).await.ok();
     cluster[0].http.shows("/v1/voters", |voters| voters["refusing_writes"] == voters["voters"]).await;
     cluster[1].http.shows("/v1/voters", |voters| voters["refusing_writes"] == voters["voters"]).await;
+    // This node still has the voter's promise for that lock.
+    let failed = cluster[1].cli(&["lock", "renew", "before", "--token", token.ok().trim()]).await;
+    assert!(failed.failed(7).contains("its disk is full"), "{}", failed.stderr);
     for node in &cluster.nodes {
         let failed = node.cli(&["lock", "acquire", "during"]).await;
         assert!(failed.failed(7).contains("its disk is full"), "{}", failed.stderr);

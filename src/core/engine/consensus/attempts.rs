@@ -77,12 +77,15 @@ impl Consensus {
             floor: if cx.planted(Mutant::TokenGoesBack) { 0 } else { voters.floor() },
             published: self.published_fields(register, running.current.needs_document, cx),
         };
+        // If the voters may have no room for their votes, a `Prepare` goes first. A request that fails at that step has
+        // changed nothing, so its caller can learn the cause.
+        let may_skip_prepare = self.electorate().reaches_writable_quorum(cx.peers, !cx.cannot_write);
         // Do not use the promise if another proposer has a later ballot. The attempt would fail, and this node could
         // not tell later whether the attempt was applied.
         let is_usable = |promise: &Promise| {
             promised <= Some(promise.ballot) && running.batch().all(|queued| queued.allows(promise.ballot))
         };
-        if let Some(promise) = self.promises.take(register).filter(is_usable) {
+        if let Some(promise) = self.promises.take(register).filter(|promise| may_skip_prepare && is_usable(promise)) {
             requests.round = promise.ballot.round;
             match Proposal::resume(&counted, promise, requests) {
                 Ok(begun) => return Some(begun),
@@ -93,7 +96,7 @@ impl Consensus {
         let ballot = self.new_ballot(running, cx.now.mono_us);
         self.round = ballot.round;
         requests.round = ballot.round;
-        if let Some(promise) = self.promise_alone(register, ballot, cx) {
+        if may_skip_prepare && let Some(promise) = self.promise_alone(register, ballot, cx) {
             match Proposal::resume(&counted, promise, requests) {
                 Ok(begun) => return Some(begun),
                 Err(unused) => requests = unused,

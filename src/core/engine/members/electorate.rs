@@ -68,7 +68,7 @@ impl Electorate<'_> {
     }
 
     /// True if this node reaches a majority of voters that accept writes. The others may still vote, because a node
-    /// refuses writes long before its disk has no room for votes. So this can only explain why a request has failed.
+    /// refuses writes long before its disk has no room for votes. So this is no reason to refuse a request.
     pub fn reaches_writable_quorum(&self, peers: &Peers, can_write_here: bool) -> bool {
         let can_write = |node: &NodeId| match node == self.node {
             true => can_write_here,
