@@ -586,10 +586,15 @@ async fn create(client: &Client, id: Option<String>, spec: &TaskSpec, output: Ou
 
 async fn claim_by_id(client: &Client, id: &str, claim: ClaimArgs, output: Output) -> Result<(), Error> {
     let ClaimArgs { worker, lease } = claim;
-    // A node of 0.5 refuses `host` here, and none of its tasks has requirements.
-    let host = client.tasks().get(id).await.is_ok_and(|task| !task.requires.is_empty()).then(host_name);
-    let request = TaskClaimRequest { worker, lease_ms: lease.0, host };
-    let claim = client.tasks().claim(id, &request).await.inspect_err(|error| {
+    let request = TaskClaimRequest { worker, lease_ms: lease.0, host: Some(host_name()) };
+    let claim = match client.tasks().claim(id, &request).await {
+        // A node of 0.5 refuses `host` here.
+        Err(error) if error.kind() == Some(ProblemKind::BadJson) => {
+            client.tasks().claim(id, &TaskClaimRequest { host: None, ..request.clone() }).await
+        }
+        answer => answer,
+    };
+    let claim = claim.inspect_err(|error| {
         if error.status() == Some(404) && !output.json {
             let from_queue = shell::option("--queue", &escape_commas(id));
             output.say(format!("for the next task of a queue, run `folkmoot task claim {from_queue}`"));

@@ -166,3 +166,17 @@ async fn a_drain_of_a_node_covers_the_workers_of_its_host_and_a_vm_without_a_lea
         cli(node, "queue work q --worker named --until-empty -- true").await.failed(4).contains("drain ash --undo")
     );
 }
+
+#[tokio::test]
+async fn a_drain_of_a_host_covers_a_worker_that_claims_by_id() {
+    let cluster = Cluster::voting(1).await;
+    cluster[0].http.keep_workers_alive().await;
+    let node = &cluster[0];
+    let host = folkmoot_contract::host_name().unwrap();
+    for line in ["task create first", "task create second", "task claim first --worker w --lease 10m"] {
+        cli(node, line).await.ok();
+    }
+    assert_eq!(node.http.get("/v1/workers/w").await.ok()["host"], host);
+    assert!(cli(node, &format!("worker drain {host} --wait 0s")).await.failed(10).contains("still has 1 task"));
+    assert!(cli(node, "task claim second --worker w").await.failed(5).contains("is drained"));
+}

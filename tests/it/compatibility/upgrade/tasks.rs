@@ -54,6 +54,10 @@ async fn tasks_are_claimed_and_finished_through_both_versions_and_across_the_ope
     let shown = task(new, "pending").await;
     assert_eq!(json!([shown["offline"], shown["round"], shown["attempt_id"]]), json!([false, 0, null]));
 
+    old.post("/v1/tasks/by-command", json!({})).await.ok();
+    let token = cluster[1].cli(&["task", "claim", "by-command", "--worker", "w"]).await;
+    complete(old, "by-command", token.ok().trim().parse().unwrap()).await;
+
     let mut held = Vec::new();
     for kind in ["", "plain-"] {
         for (from, to) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
