@@ -14,6 +14,7 @@ use super::Builder;
 use crate::cluster::forgotten;
 use crate::cluster::handle::MembershipHandle;
 use crate::cluster::keys::{JoinSetting, JoinString, KeyDistributor, KeySettings, StartupKeys};
+use crate::cluster::membership::{bootstrap_with_seeds, note_cluster_when_known};
 use crate::data::{DataNode, DataState, UpperLayerHooks};
 use crate::fleet::Fleet;
 use crate::monitoring::alerts::SharedAlerts;
@@ -120,6 +121,8 @@ impl Builder {
             }
             start.check_never_member()?;
         }
+        let was_member =
+            store.is_some() && (start.was_member() || dir.as_deref().is_some_and(DataDir::has_had_cluster));
         self.network.mdns = self.mdns.unwrap_or(false);
         // No node on the LAN has a key that was created just now.
         let searches = self.network.mdns && !start.is_generated;
@@ -219,11 +222,14 @@ impl Builder {
             CheckpointWriter::start(writer, data.clone());
         }
         if !known && joins {
-            inner.supervisor.spawn(
-                "founding",
-                TaskLifetime::UntilDone,
-                crate::cluster::membership::bootstrap_with_seeds(members.clone()),
-            );
+            // A new cluster would hide that the data is lost, and grant the old fencing tokens again.
+            if let Some(dir) = self.data_dir.as_deref().filter(|_| was_member) {
+                open::warn_of_empty_store(dir);
+            } else {
+                inner.supervisor.spawn("founding", TaskLifetime::UntilDone, bootstrap_with_seeds(members.clone()));
+            }
+            let noting = note_cluster_when_known(data.clone(), dir_of_store.clone());
+            inner.supervisor.spawn("noting", TaskLifetime::UntilDone, noting);
         }
         if !known && !joins && searches {
             members.bootstrap_unless_cluster_on_lan().await?;

@@ -3,6 +3,7 @@
 //! of the voters.
 
 use std::collections::BTreeMap;
+use std::sync::Weak;
 use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, NodeId};
@@ -17,8 +18,10 @@ use crate::Cluster;
 use crate::Quorum;
 use crate::cluster::error::ClusterError;
 use crate::cluster::handle::MembershipHandle;
+use crate::data::DataNode;
 use crate::runtime::callbacks;
 use crate::runtime::startup::RunError;
+use crate::store::DataDir;
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
 /// moment ago, and the peer needs up to two seconds to notice that.
@@ -69,6 +72,18 @@ pub(crate) async fn bootstrap_with_seeds(members: MembershipHandle) {
                 );
             }
         });
+    }
+}
+
+/// Notes the cluster in the data directory once this node has joined, so that a later start can tell a lost store from
+/// a new host.
+pub(crate) async fn note_cluster_when_known(node: DataNode, dir: Weak<DataDir>) {
+    let mut due = tokio::time::interval(Duration::from_millis(200));
+    while node.tick(&mut due).await {
+        let cluster = node.inner.replica.read().cluster();
+        if let Some(cluster) = cluster {
+            return dir.upgrade().iter().for_each(|dir| dir.note_cluster(cluster));
+        }
     }
 }
 

@@ -86,11 +86,27 @@ pub(crate) fn lost_store_error(data_dir: &Path) -> RunError {
     ))
 }
 
+/// For a former member that starts with an empty store, and has peers to ask.
+pub(crate) fn warn_of_empty_store(data_dir: &Path) {
+    tracing::warn!(
+        "this node has had data, but its store is empty. It waits for a member, and creates no new cluster. {}. To \
+         begin without the data, use an empty --data-dir",
+        rescue_advice(data_dir)
+    );
+}
+
 fn recovery_advice(data_dir: &Path) -> String {
     format!(
         "To rebuild the store from the cluster, start this node with --join and the join string that `folkmoot invite` \
-         prints on another member. If no other member has the data, save what is left with `folkmoot checkpoint rescue \
-         {} FILE`. Then start a new cluster with `folkmoot run --data-dir NEW_DIR --restore FILE`",
+         prints on another member. {}",
+        rescue_advice(data_dir)
+    )
+}
+
+fn rescue_advice(data_dir: &Path) -> String {
+    format!(
+        "If no other member has the data, save what is left with `folkmoot checkpoint rescue {} FILE`. Then start a \
+         new cluster with `folkmoot run --data-dir NEW_DIR --restore FILE`",
         shell::path(data_dir.join("store"))
     )
 }

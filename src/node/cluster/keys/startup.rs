@@ -134,6 +134,10 @@ impl StartupKeys {
         Ok(target.new_cluster_id())
     }
 
+    pub fn was_member(&self) -> bool {
+        self.ring.cluster.is_some()
+    }
+
     /// Fails if this node was a member of a cluster. Call this before a node with an empty store creates a cluster. A
     /// second cluster would have the key of the first one, and would grant the same locks.
     pub fn check_never_member(&self) -> Result<(), RunError> {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
 
 use folkmoot_node::cluster::keys::ca_seed;
 use folkmoot_node::{JoinString, Node as Embedded, Rotate};
@@ -159,6 +160,38 @@ async fn new_hosts_with_the_same_new_string_create_one_cluster_and_can_keep_the_
     cluster.restart(1).await;
     assert_eq!(key_number(&cluster[1]).await, 2, "an old string does not replace a newer key");
     cluster.all_joined().await;
+}
+
+#[tokio::test]
+async fn members_that_all_lost_their_stores_do_not_create_an_empty_cluster() {
+    for has_key in [true, false] {
+        let mut cluster = Cluster::empty().await;
+        let launches = ["a", "b"].map(|name| Launch::new(cluster.dir(), name, "sled"));
+        let mut join = Vec::from_iter(launches.iter().map(|launch| launch.listen.clone()));
+        if has_key {
+            join = vec![run(&["invite", "--new", &join[0], &join[1]], LIMIT).await.ok().trim().to_owned()];
+        }
+        let dirs = launches.each_ref().map(|launch| launch.data_dir.clone());
+        for launch in launches {
+            cluster.launch(Launch { join: join.clone(), ..launch }).await;
+        }
+        cluster.all_joined().await;
+        for (index, dir) in dirs.iter().enumerate() {
+            eventually("a note of the cluster", async || dir.join("cluster.id").exists(), |exists| *exists).await;
+            cluster[index].stop().await;
+            fs::remove_dir_all(dir.join("store")).unwrap();
+        }
+        for index in 0..2 {
+            cluster.restart(index).await;
+        }
+        // New hosts create their cluster 2 s after they have met.
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        for node in cluster.running() {
+            let status = node.cli(&["status"]).await;
+            assert!(status.stdout.contains("NO CLUSTER yet"), "{status:?}");
+            node.logs("folkmoot checkpoint rescue").await;
+        }
+    }
 }
 
 #[tokio::test]
