@@ -304,6 +304,34 @@ async fn one_rule_resolves_all_conflicts_of_a_partition_and_later_writes_stay() 
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_dry_run_shows_the_refusals_of_the_real_run() {
+    let cluster = Cluster::voting(3).await;
+    let major = &cluster[0];
+    major.cli(&["vm", "create", "web", "--cpus=1", "--memory-mb=1"]).await.ok();
+    merge(&major.http, "vms/web", json!({ "power_state": "paused" })).await;
+    cluster.agree().await;
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    for node in cluster.running() {
+        node.http.shows("/v1/cluster", |view| view["partitioned"] == true).await;
+    }
+    major.http.ask_voters("POST", "/v1/vms/web/run", json!({ "worker": "ash", "lease_ms": 600_000 })).await.ok();
+    merge(&cluster[2].http, "vms/web", json!({ "power_state": "stopped" })).await;
+    cluster.heal().await;
+    all_told(&cluster).await;
+
+    let conflict = major.http.get("/v1/conflicts").await.ok()["items"][0]["id"].take();
+    let of_partition = ["partition", "resolve", "--keep", "node-2"];
+    let of_conflict = ["conflicts", "resolve", conflict.as_str().unwrap(), "--value", "\"stopped\""];
+    for command in [&of_partition[..], &of_conflict] {
+        for command in [&[command, &["--dry-run"]].concat()[..], command] {
+            let ended = major.cli(command).await;
+            assert!(format!("{}{}", ended.stdout, ended.stderr).contains("ash runs vms/web"), "{command:?} {ended:?}");
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn the_kept_side_wins_wherever_it_clashes_inside_a_nested_object() {
     let cluster = Cluster::voting(3).await;
     let patch = async |node: usize, id: &str, env: Value| {

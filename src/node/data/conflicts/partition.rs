@@ -157,8 +157,8 @@ impl Partitions {
         let mut items = Vec::new();
         for found in found {
             let (mut item, action) = block_in_place(|| self.plan_resolution(&found, side));
-            if let Some(action) = action.filter(|_| !request.dry_run)
-                && let Some(cause) = self.carry_out(action, request.by.as_deref().unwrap_or("api")).await?
+            if let Some(action) = action
+                && let Some(cause) = self.carry_out(action, request).await?
             {
                 item.outcome = ClashOutcome::Refused;
                 item.cause = Some(cause);
@@ -316,11 +316,13 @@ impl Partitions {
     }
 
     /// Returns the cause if this write was refused. Fails if the node refuses all writes.
-    async fn carry_out(&self, action: ResolveAction, by: &str) -> Result<Option<String>, Error> {
+    async fn carry_out(&self, action: ResolveAction, request: &PartitionResolution) -> Result<Option<String>, Error> {
+        let by = request.by.as_deref().unwrap_or("api");
         let written = match action {
             ResolveAction::Resolve(id, resolution) => {
-                self.node.conflicts().resolve(&id, &resolution, by, false, Durability::Memory).await.map(drop)
+                self.node.conflicts().resolve(&id, &resolution, by, request.dry_run, Durability::Memory).await.map(drop)
             }
+            ResolveAction::Write(write) if request.dry_run => self.node.rehearse(vec![write]).map_err(Error::from),
             ResolveAction::Write(write) => {
                 self.node.write(vec![write], Durability::Memory).await.map(drop).map_err(Error::from)
             }

@@ -96,9 +96,6 @@ impl Conflicts {
         if is_knowledge_conflict(&conflict.document) {
             knowledge::KnowledgeDecision::from_value(&value, &conflict.siblings).map_err(ResolveError::NoStatement)?;
         }
-        if dry_run {
-            return Ok(Resolved { conflict, value, receipt: None });
-        }
         let field = conflict.field.clone().unwrap_or_default();
         let decision = json!({
             "status": "resolved", "document": conflict.document, "field": field, "class": conflict.class,
@@ -109,6 +106,10 @@ impl Conflicts {
         let settle = self.edit(&conflict.document, &field, ResolutionEdit::Set(value.clone()), etag)?;
         let mut writes = vec![settle, record_write(id, into_json_object(decision))?];
         writes.extend((self.node.state.hooks.resolution_writes)(&conflict, &value));
+        if dry_run {
+            self.node.rehearse(writes)?;
+            return Ok(Resolved { conflict, value, receipt: None });
+        }
         let receipt = self.node.write(writes, durability).await?;
         Ok(Resolved { conflict, value, receipt: Some(receipt) })
     }
@@ -257,7 +258,7 @@ fn etag_of(replica: &Replica, name: &str) -> Option<String> {
 fn chosen_value(replica: &Replica, conflict: &Conflict, resolution: &Resolution) -> Result<Json, ResolveError> {
     check_value_conflict(conflict)?;
     let (resolver, verdict) = match resolution {
-        Resolution::Value(value) => return Ok(value.clone()),
+        Resolution::Value(value) => return Ok(statement_with_id(conflict, value).unwrap_or(value).clone()),
         Resolution::Choose(dot) => return Ok(sibling(&conflict.siblings, dot)?.value.clone()),
         Resolution::With(resolver) => (*resolver, try_resolver(replica, conflict, *resolver)),
         Resolution::Prioritize { by, order } => (Resolver::Prioritize, prioritized(replica, conflict, by, order)),
@@ -268,6 +269,12 @@ fn chosen_value(replica: &Replica, conflict: &Conflict, resolution: &Resolution)
         Verdict::Unable(cause) => Err(unable(cause)),
         Verdict::Waits(_) => Err(unable("it leaves the decision to a person or to the voters".to_owned())),
     }
+}
+
+/// Any other text replaces both statements of a knowledge conflict, but whoever gives an id wants to keep that one.
+fn statement_with_id<'a>(conflict: &'a Conflict, id: &Json) -> Option<&'a Json> {
+    let statements = conflict.siblings.iter().filter(|_| is_knowledge_conflict(&conflict.document));
+    statements.map(|sibling| &sibling.value).find(|statement| statement.get("id") == Some(id))
 }
 
 fn prioritized(replica: &Replica, conflict: &Conflict, by: &[Criterion], order: &[String]) -> Verdict {

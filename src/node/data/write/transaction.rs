@@ -60,6 +60,13 @@ impl DataNode {
         self.write_as(WriteOrigin::Forced, writes, durability).await
     }
 
+    /// Fails if a client's writes would be refused now. It applies none of them, and does not ask the voters.
+    pub(crate) fn rehearse(&self, writes: Vec<DocumentWrite>) -> Result<(), WriteError> {
+        check_values(&writes)?;
+        check_request(self, WriteOrigin::Client, &writes)?;
+        self.dry_run(&Transaction::new(WriteOrigin::Client, writes, Durability::Memory)).map(drop)
+    }
+
     /// Checks and applies the writes as one transaction, and waits for `durability`.
     pub(in crate::data) fn write_as(
         &self,

@@ -45,6 +45,18 @@ async fn observations_are_found_by_their_words_and_their_conflicts_are_resolved(
 }
 
 #[tokio::test]
+async fn the_id_of_a_statement_chooses_that_statement() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    call(http, "create_entities", json!({ "entities": [entity("Ada", &["lives in Oslo"])] })).await;
+    observe(http, "lives in Paris").await;
+    let conflict = call(http, "list_conflicts", json!({ "collection": "memory" })).await["items"][0].take();
+    let older = conflict["values"].as_array().unwrap().iter().find(|it| it["content"] == "lives in Oslo").unwrap();
+    call(http, "resolve_conflict", json!({ "id": conflict["id"], "value": older["id"] })).await;
+    assert_eq!(observations(http).await, json!(["lives in Oslo"]));
+}
+
+#[tokio::test]
 async fn an_item_is_compared_with_the_memory_but_shows_it_only_to_its_readers() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
