@@ -83,8 +83,14 @@ impl<H: Host> Capacities<H> {
                 let occupied = self.host.read_replica(|replica| unreserved_usage(replica, &read, thing));
                 let left = escrow.limits.iter().map(|(name, limit)| (name, limit.saturating_sub(occupied.get(name))));
                 let lowered = Escrow { limits: left.collect(), ..escrow.clone() };
-                let granted = lowered.grant(&account.replica, account.from, &needed, self.sharers(), &unspent)?;
-                Ok(Escrow { limits: escrow.limits.clone(), ..granted })
+                let mut granted = lowered.grant(&account.replica, account.from, &needed, self.sharers(), &unspent);
+                // The voters were asked only for what this replica's right lacks, but the client asked for all.
+                if let Err(CapacityError::NoRoom { resource, needed, free, .. }) = &mut granted {
+                    let own = account.unspent().get(resource);
+                    *needed += own;
+                    *free += own;
+                }
+                Ok(Escrow { limits: escrow.limits.clone(), ..granted? })
             })
             .await;
         let (version, escrow) = decided?;

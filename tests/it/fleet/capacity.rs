@@ -42,6 +42,18 @@ fn replica_of(cluster: &Value, node: &str) -> String {
 }
 
 #[tokio::test]
+async fn a_refusal_counts_the_unused_right_of_its_own_node_as_free() {
+    let cluster = cluster(1).await;
+    let http = &cluster[0].http;
+    place(http, "vms/7", 100).await.ok();
+    for (thing, needed) in [("vms/8", 1200), ("vms/7", 1100)] {
+        let refused = place(http, thing, 1200).await;
+        let expected = format!("needs {needed} more of `memory_mb`, but only 900 are free");
+        assert!(refused.refused(409, "no-room").contains(&expected), "{refused:?}");
+    }
+}
+
+#[tokio::test]
 async fn capacity_is_reserved_resized_and_released_over_http() {
     let cluster = cluster(3).await;
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
