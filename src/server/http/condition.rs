@@ -68,8 +68,8 @@ pub(crate) fn of_batch(text: &str) -> Result<IfMatch, &'static str> {
 
 /// Refuses a write with a condition that its operation would ignore. `known` are the headers that the operation reads.
 pub(crate) fn check_known(method: &Method, headers: &HeaderMap, known: &[(&str, &str)]) -> Result<(), Problem> {
-    let has_condition = headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH);
-    if !has_condition || method.is_safe() || known.iter().any(|(name, _)| *name == "If-Match") {
+    let has_condition = || headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH);
+    if method.is_safe() || !has_condition() || known.iter().any(|(name, _)| *name == "If-Match") {
         return Ok(());
     }
     let detail = "this operation cannot check If-Match or If-None-Match, so nothing was written. Send the condition \

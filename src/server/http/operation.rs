@@ -45,6 +45,7 @@ use crate::resources::health;
 
 /// The header with the clock of a session, in requests and answers.
 pub(crate) const CLOCK: HeaderName = HeaderName::from_static("folkmoot-clock");
+const LOCKS: HeaderName = HeaderName::from_static(LOCK_HEADER);
 /// Says what the clock of an answer no longer covers.
 const CLOCK_DROPPED: HeaderName = HeaderName::from_static("folkmoot-clock-dropped");
 const CLOCK_BYTES_MAX: usize = 8 << 10;
@@ -592,7 +593,7 @@ impl Operation {
         if self.session && !self.is_urgent && params.text(&CONSISTENCY) != Some("local") {
             let mut wait = Duration::from_millis(params.integer(&WAIT_MS).unwrap_or(WAIT_MS_DEFAULT));
             // The locks come first, so that a client does not give up its session in vain.
-            if parts.headers.contains_key(LOCK_HEADER) && self.reads_under_locks() {
+            if parts.headers.contains_key(LOCKS) && self.reads_under_locks() {
                 let start = Instant::now();
                 Box::pin(wait_for_earlier_holders(api, &turn, &parts.headers, wait)).await?;
                 wait = wait.saturating_sub(start.elapsed());
@@ -799,7 +800,7 @@ async fn wait_for_earlier_holders(
 }
 
 fn marks_of(headers: &HeaderMap) -> Option<String> {
-    let values = Vec::from_iter(headers.get_all(LOCK_HEADER).iter().map(|it| String::from_utf8_lossy(it.as_bytes())));
+    let values = Vec::from_iter(headers.get_all(LOCKS).iter().map(|it| String::from_utf8_lossy(it.as_bytes())));
     (!values.is_empty()).then(|| values.join(","))
 }
 
