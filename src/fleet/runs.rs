@@ -168,7 +168,7 @@ impl RunHistory {
         let earlier = self.in_order();
         let is_backfill = match place {
             Some(_) => earlier.iter().rfind(|it| !it.is_backfill).is_some_and(|newest| newest.period != run.period),
-            None => again && earlier.last().is_some_and(|last| last.period > run.period),
+            None => again && self.earlier_higher_period(&run.period).is_some(),
         };
         let number = earlier.last().map_or(0, |last| last.number).saturating_add(1);
         let run = JobRun { number, is_backfill, ..run };
@@ -322,6 +322,7 @@ mod tests {
             ("manual-run! 2027-03-02", None),
             ("2072-03-01! 2027-03-02", None),
             ("+2072-03-01! +2027-03-02 +2027-03-03", None),
+            ("+1 +manual-7! +2", None),
             ("9! 10", None),
             ("1! 2! +1", Some("2")),
             ("2! +1", Some("2")),
