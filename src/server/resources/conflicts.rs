@@ -5,6 +5,7 @@ use std::time::Duration;
 use folkmoot_contract::{ConflictFilter, Role};
 use folkmoot_core::conflict::{Conflict, Status};
 use folkmoot_core::crdt::Resolver;
+use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::rule::Severity;
 use folkmoot_node::data::conflicts::{
     COLLECTION as NOTES, conflict_with_sources, list_conflicts_where, list_ledger_where, list_resolved_where,
@@ -13,6 +14,7 @@ use folkmoot_node::data::conflicts::{
 use folkmoot_node::{Resolution, ResolveError, Resolved};
 
 use super::docs::DURABILITY;
+use crate::http::caller::Caller;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
@@ -111,6 +113,9 @@ async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::ConflictPage>
         older_than_ms: req.params.integer(&OLDER),
         after: req.params.after().map(str::to_owned),
     };
+    if req.params.text(&STATUS) != Some(RESOLVED) {
+        check_not_partial(&req.caller, &filter)?;
+    }
     let limit = req.params.limit();
     let behind = match req.params.flag(&CHECK) {
         true => !req.node.conflicts().wait_until_checked(CHECK_WAIT).await,
@@ -127,6 +132,14 @@ async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::ConflictPage>
     };
     req.node.history().add_authors(&mut items);
     Ok(folkmoot_contract::ConflictPage { items, next, behind })
+}
+
+/// Refuses a token that covers only a part of the collection in `filter`. It [sees no conflicts](Caller::may_see)
+/// there, so an empty list would tell it that its documents have none.
+fn check_not_partial(caller: &Caller, filter: &ConflictFilter) -> Result<(), Problem> {
+    let named = filter.collection.as_deref().into_iter().chain(filter.document.as_deref().map(collection_of));
+    let mut readable = named.map(|collection| format!("{collection}/")).filter(|all| caller.check_any(all).is_ok());
+    readable.try_for_each(|all| caller.check_all(&all))
 }
 
 /// Merges one page of each status that waits, because the node has an index for each status.

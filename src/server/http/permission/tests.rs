@@ -295,6 +295,18 @@ async fn only_admins_reach_system_collections() {
 }
 
 #[tokio::test]
+async fn a_token_for_part_of_a_collection_is_not_told_that_it_has_no_conflicts() {
+    let server = Server::with_tokens().await;
+    server.plant_conflict("open/eu-1").await;
+    for scope in ["open/eu-*", "open/eu-1"] {
+        let holder = server.holder(json!({ "name": "t", "role": "write", "collections": [scope] })).await;
+        for filter in ["collection=open", "document=open/eu-1"] {
+            holder.get(&format!("/v1/conflicts?{filter}")).await.problem("forbidden");
+        }
+    }
+}
+
+#[tokio::test]
 async fn lists_of_conflicts_and_locks_show_only_the_documents_of_the_token() {
     let server = Server::with_tokens().await;
     let holder = server.holder(json!({ "name": "t", "role": "write", "collections": ["open", "locks/open"] })).await;
