@@ -97,7 +97,7 @@ pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: 
             let grant = wait::in_rounds(wait::deadline(wait), output, acquire, |_| true).await?;
             warn_of_writes(grant.writes_may_be_missing, output);
             if grant.writes_may_be_missing {
-                output.say("if the data is right, end this warning with `folkmoot lock release --dismiss-warning`");
+                output.say("if the data is right, end this warning: add --dismiss-warning when you release the lock");
             }
             output.say(format!("{} holds {name} for {lease}, with this token", request.holder));
             output.either(&grant, || grant.token.to_string())

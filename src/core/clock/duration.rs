@@ -54,12 +54,12 @@ impl Serialize for Millis {
 impl<'de> Deserialize<'de> for Millis {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
-        #[serde(untagged)]
+        #[serde(untagged, expecting = "expected a time, like \"2s\"")]
         enum Either {
             Number(u64),
             Text(String),
         }
-        match Either::deserialize(deserializer).map_err(|_| de::Error::custom("expected a time, like \"2s\""))? {
+        match Either::deserialize(deserializer)? {
             Either::Number(ms) => Ok(Self(ms)),
             Either::Text(text) => text.parse().map_err(de::Error::custom),
         }
@@ -77,5 +77,17 @@ mod tests {
         assert_eq!(parsed("1.5d"), parsed("36h"));
         assert_eq!(["", "2", "s", "2 days", "-1s", "1e300s"].map(parsed), [None; 6]);
         assert_eq!((Millis(2_000).to_string(), Millis(1_500).to_string()), ("2s".into(), "1500ms".into()));
+    }
+
+    #[test]
+    fn an_error_tells_a_missing_time_from_a_wrong_one() {
+        #[derive(Debug, Deserialize)]
+        struct Storm {
+            #[serde(rename = "every")]
+            _every: Millis,
+        }
+        for (text, cause) in [("", "missing field `every`"), ("every = true", "expected a time, like \"2s\"")] {
+            assert_eq!(toml::from_str::<Storm>(text).unwrap_err().message(), cause);
+        }
     }
 }

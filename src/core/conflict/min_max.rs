@@ -43,7 +43,8 @@ fn extreme(mut values: Vec<&Json>, end: Extremum, path: &str) -> Result<Json, St
     Err(match path.strip_prefix('.') {
         Some(path) => format!("the objects differ in `{path}`, which is not a number: use `deep_merge` or `three_way`"),
         None if all(Json::is_string) => {
-            "these strings contain negative numbers, or numbers in different formats: write numbers".to_owned()
+            "these strings contain negative numbers, or numbers of different lengths or formats: write numbers"
+                .to_owned()
         }
         None => "arrays, and values of different types, have no order: use another resolver".to_owned(),
     })

@@ -400,7 +400,8 @@ impl From<DecideError> for Problem {
                 Self::new(Kind::PatchConflict, format!("{said}; nothing was changed: {advice}")).with("field", field)
             }
             DecideError::Held { holder, token, .. } => {
-                let advice = "until it is released, only writes with its token are accepted";
+                let advice =
+                    "until it is released, a write must give its token, with `--token` or the parameter `token`";
                 Self::new(Kind::Held, format!("{said}; {advice}")).with("holder", holder).with("token", token)
             }
             DecideError::NotHolder { now, .. } => Self::new(Kind::NotHolder, said).with("token", now),

@@ -70,7 +70,7 @@ fn a_resolver_refuses_a_shape_that_it_would_have_to_guess_about() {
     for (resolver, values, reason) in [
         ("\"max\"", [json!([4]), json!([16])], "no order"),
         ("\"max\"", [json!("4"), json!(16)], "no order"),
-        ("\"max\"", [json!("4Gi"), json!("16Gi")], "different formats"),
+        ("\"max\"", [json!("4Gi"), json!("16Gi")], "different lengths"),
         ("\"max\"", [json!("-5"), json!("-3")], "negative"),
         ("\"min\"", [json!({"n": 2, "unit": "GiB"}), json!({"n": 512, "unit": "MiB"})], "`unit`"),
         (bounded, [json!({"a": 8, "b": 1}), json!({"a": 1, "b": 8})], "< 10"),

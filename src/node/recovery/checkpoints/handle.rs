@@ -143,7 +143,7 @@ impl Checkpoints {
         let refused = |reason: &str| CheckpointsError::Refused(format!("nothing was deleted: {reason}"));
         for view in kept {
             if let Some(parent) = view.parent.as_ref().filter(|parent| gone.contains(*parent)) {
-                return Err(refused(&format!("{} builds on {parent}; forget both, or neither", view.id)));
+                return Err(refused(&format!("{} builds on {parent}; delete both, or neither", view.id)));
             }
         }
         let advice = "Run `folkmoot checkpoint create --full` first";

@@ -103,12 +103,17 @@ impl Source {
                 self.destination
             ))),
             [newest] => Ok(newest.clone()),
-            ref several => Err(CheckpointsError::Location(format!(
-                "{} has checkpoints of several clusters, or the newest one has no quorum and may lack data. Name one \
-                 of these files, which are listed newest first:\n{}",
-                self.destination,
-                several.iter().map(|view| describe_candidate(view)).collect::<Vec<_>>().join("\n")
-            ))),
+            ref several => {
+                let cause = match several.iter().all(|view| !view.needs_key && view.cluster == several[0].cluster) {
+                    true => "a newest checkpoint that was written without a quorum, and may lack data",
+                    false => "checkpoints of several clusters, or with different encryption keys",
+                };
+                Err(CheckpointsError::Location(format!(
+                    "{} has {cause}. Name one of these files, which are listed newest first:\n{}",
+                    self.destination,
+                    several.iter().map(|view| describe_candidate(view)).collect::<Vec<_>>().join("\n")
+                )))
+            }
         }
     }
 
