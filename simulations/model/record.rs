@@ -94,7 +94,7 @@ impl<'a> Writer<'a> {
     fn write(&mut self, write: &Write) -> Done {
         if !self.exists {
             require(matches!(write, Write::Put(_) | Write::Import(_) | Write::Operations(_)), Refused)?;
-            // "If `incr` or another operation creates that document, it keeps them all."
+            // A document that an operation such as `incr` creates keeps the increments that survived its deletion.
             let keeps_increments = matches!(write, Write::Operations(_));
             self.end(|fact| !(keeps_increments && fact.counts_anywhere()));
             self.state("", None, What::Document);

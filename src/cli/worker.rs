@@ -83,7 +83,7 @@ pub enum WorkerCommand {
         #[arg(long, value_name = "NAME=VALUE,…")]
         labels: Option<String>,
     },
-    /// List the active workers that can run a job. The worker with the most free capacity comes first
+    /// List the active workers that can run a job. The worker with room for the most such jobs comes first
     ///
     /// With --by, a metric decides the order. The columns are the worker, the number of such jobs that fit, the free
     /// capacity, and the value of the metric.

@@ -54,8 +54,8 @@ pub struct ClusterArgs {
     /// A setting of `folkmoot run` for all nodes, or for those before the colon. Repeat it for further settings
     #[arg(long = "set", value_name = "[NODES:]KEY=VALUE")]
     settings: Vec<String>,
-    /// The directory for data and logs. If several clusters run, it chooses the one for a fault [default: a temporary
-    /// directory, removed at the end]
+    /// The directory for data and logs. Without it, a new cluster uses a temporary one and removes it at the end.
+    /// If several clusters run, it tells a subcommand which one you mean
     #[arg(long, global = true)]
     dir: Option<PathBuf>,
     /// Node i (from 0) serves its API on P + 2i and listens for peers on P + 2i + 1 [default: free ports]

@@ -1,6 +1,6 @@
 //! Storage for the two collaborative field types, `text` and `json`, which merge concurrent edits. Each value is an
-//! Automerge document in two cells. The first cell holds *snapshots* of the whole document. The second cell holds the
-//! *changes* that were made after the snapshots.
+//! Automerge document. One cell holds *snapshots* of the whole document, and another holds the *changes* that were made
+//! after the snapshots.
 //!
 //! An edit adds one entry to the changes cell. This entry contains only the Automerge change and supersedes nothing.
 //! Reading loads the snapshots and applies the changes. Sometimes an edit writes a new snapshot instead, and a plain

@@ -349,8 +349,8 @@ impl Workers {
         Ok(self.list(&filter, None, SCANNED_MAX)?.0)
     }
 
-    /// Returns the active workers that meet `needs`. The worker with the most free capacity comes first. The result
-    /// also says why the other workers were rejected. VMs and reservations reduce the free capacity. Nothing is
+    /// Returns the active workers that meet `needs`. The worker with room for the most such jobs comes first. The
+    /// result also says why the other workers were rejected. VMs and reservations reduce the free capacity. Nothing is
     /// reserved: two requests at the same time may get the same worker.
     pub fn assign(&self, needs: &Needs, limit: usize) -> Result<Assignment, Error> {
         let workers = self.list_without_figures(&WorkerFilter::default())?;
