@@ -339,7 +339,7 @@ def connect(
     ca_file: str | os.PathLike[str] | None = None,
     **options: Unpack[Options],
 ) -> Client:
-    """Returns a client. Use it as it is, with `with`, or with `async with`. It connects at its first request.
+    """Returns a client, which connects at its first request. You can also use it in `with` or `async with`.
 
     `nodes` is a client string, a URL, `unix:PATH`, or a list of URLs. Without it, the client finds a node as the
     command line does. The class of the client explains the other arguments.

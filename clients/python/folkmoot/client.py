@@ -106,7 +106,7 @@ class AsyncClient:
         """Returns the `Document` with the name `collection/id`, or None. Its values are in its attribute `fields`.
 
         `at` is a past time, as in `-2h`. With `consistency="quorum"`, the quorum fields have their latest values.
-        With `"local"`, the read does not wait for your queued writes.
+        A read normally waits until your earlier writes have reached the node. With `"local"`, it does not.
         """
         request = Request("GET", path_of(name))
         if at is not None or consistency is not None:

@@ -25,7 +25,7 @@ PATHS = ("alerts_file", "checkpoint_to", "encryption_key_file", "join_file", "ps
 def start(
     data_dir: str | os.PathLike[str], join: str | Sequence[str] | None = None, *, wait: float = 60, **settings: Setting
 ) -> "Node":
-    """Starts a node, and returns its client. Use it as it is, with `with`, or with `async with`.
+    """Starts a node, and returns its client. You can also use it in `with` or `async with`.
 
     Processes that start the same directory share one node, which ends with the last of them. This call blocks until the
     node is ready, or raises `StartError`.
