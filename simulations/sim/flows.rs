@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::plan::Write;
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_core::engine::hooks::Mutant;
@@ -362,6 +363,10 @@ impl Host for SimHost {
 
     fn prepare_ahead(&self, names: Vec<String>) {
         self.step(Vec::new(), |replica, now| replica.prepare_ahead(&names, now));
+    }
+
+    fn request_clock_reports(&self, at: HybridTime) {
+        self.step(Vec::new(), |replica, now| replica.request_clock_reports(at, now));
     }
 
     fn edit_before_next_commit(

@@ -12,6 +12,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 pub use folkmoot_base::keeper::either;
+use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::lock::RequestId;
@@ -95,6 +96,9 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     /// Gets the voters' promises for these documents, together with the next request to the voters. The first decision
     /// about each then takes one round trip in place of two.
     fn prepare_ahead(&self, names: Vec<String>);
+
+    /// Asks the neighbours which ops they have made up to `at`. See [`Replica::request_clock_reports`].
+    fn request_clock_reports(&self, at: HybridTime);
 
     /// Like [`Host::edit_with`], but the edit may wait a moment for a commit that something else asks for.
     fn edit_before_next_commit(

@@ -11,6 +11,7 @@
 
 pub mod agents;
 pub mod alerts;
+pub mod arrival;
 pub mod cache;
 pub mod capacity;
 pub mod deciding;

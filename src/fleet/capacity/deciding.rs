@@ -147,14 +147,22 @@ impl<H: Host> Capacities<H> {
             return Err(CapacityError::NotGone(gone));
         }
         let name = gone.to_string();
+        match self.settle(worker, &name).await {
+            Err(CapacityError::TooMany { .. }) => self.shrink_right(worker, &name).await,
+            settled => settled,
+        }
+    }
+
+    /// Ends the right of a dead replica, and lets the voters record its placements.
+    async fn settle(&self, worker: &str, name: &str) -> Result<Reclaimed, CapacityError> {
         let mut reclaimed = None;
         self.decide(worker, |_, escrow| {
             let mut read = self.read(worker)?;
             read.escrow = escrow.clone();
             let forgets = self.host.planted(Mutant::RightNotSettled);
-            let left = if forgets { BTreeMap::new() } else { read.left_by(&name) };
+            let left = if forgets { BTreeMap::new() } else { read.left_by(name) };
             let settled = left.keys().cloned().collect();
-            let next = match escrow.settle(&name, left) {
+            let next = match escrow.settle(name, left) {
                 // An earlier attempt with an unknown outcome was decided after all.
                 Err(CapacityError::NoRight(_)) if reclaimed.is_some() => return Ok(escrow.clone()),
                 next => next?,
@@ -164,6 +172,29 @@ impl<H: Host> Capacities<H> {
         })
         .await?;
         Ok(reclaimed.unwrap_or(Reclaimed { settled: Vec::new(), freed: Amounts::default() }))
+    }
+
+    /// Reduces the right of a dead replica to what its placements use, because the voters have no room to record them.
+    /// They stay valid under that right.
+    async fn shrink_right(&self, worker: &str, name: &str) -> Result<Reclaimed, CapacityError> {
+        let read = self.read(worker)?;
+        let drops = read.drops_owed_by(name);
+        if !drops.is_empty() {
+            self.edit_after(&read, drops)?;
+            self.host.wait_durable().await?;
+        }
+        let mut reclaimed = Reclaimed { settled: Vec::new(), freed: Amounts::default() };
+        self.decide(worker, |_, escrow| {
+            let Some(right) = escrow.rights.get(name) else { return Ok(escrow.clone()) };
+            let mut read = self.read(worker)?;
+            read.escrow = escrow.clone();
+            let unspent = read.unspent_by(|replica| replica == name);
+            let next = escrow.give_back(name, right.from, &right.amounts.minus(&unspent));
+            reclaimed.freed = unspent;
+            Ok(next)
+        })
+        .await?;
+        Ok(reclaimed)
     }
 }
 

@@ -19,6 +19,7 @@ use super::{
     Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, EscrowAccount, Placed, RECALLS, RESOURCES_MAX,
     check_thing,
 };
+use crate::arrival::wait_for_earlier_writes;
 use crate::deciding::DecideError;
 use crate::host::{Host, locked};
 use crate::workers::{admit, declared_capacity};
@@ -33,6 +34,8 @@ const DROPPED_AT_ONCE: usize = 64;
 const IDLE: Duration = Duration::from_secs(60);
 /// A placement waits this long for the rights that it has recalled. The other nodes look twice a second.
 const RECALL_WAIT: Duration = Duration::from_secs(3);
+/// A placement waits this long for a release that may be on its way from another node.
+const RELEASE_WAIT: Duration = Duration::from_secs(3);
 pub(super) const RECALL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A handle to the capacity of the cluster's workers. It sets their limits, and reserves and releases resources for
@@ -136,11 +139,8 @@ impl<H: Host> Capacities<H> {
         // A placement for a run ends by itself, so it cannot stand in for one that must stay.
         let is_same =
             |placed: &Placed| placed.thing == thing && placed.amounts == *amounts && (for_run || !placed.for_run);
-        if let Some(placed) = self.placed_elsewhere(worker, is_same)? {
+        if let Some(placed) = self.find_repeated(worker, is_same).await? {
             return Ok(placed);
-        }
-        if let Some(settled) = self.find_settled(worker, is_same).await? {
-            return Ok(settled);
         }
         let held = self.shared_account(worker)?;
         let deadline = self.host.monotonic_now() + RECALL_WAIT;
@@ -195,33 +195,34 @@ impl<H: Host> Capacities<H> {
         Ok(false)
     }
 
-    /// Checks if another node already made the same placement, so that the thing is not placed twice.
-    fn placed_elsewhere(
+    /// Finds the same placement among those of other nodes, and of earlier processes of this node, so that the thing is
+    /// not placed twice.
+    async fn find_repeated(
         &self,
         worker: &str,
         is_same: impl Fn(&Placed) -> bool,
     ) -> Result<Option<Placed>, CapacityError> {
-        let capacity = self.read(worker)?;
         let me = self.me().to_string();
-        let is_so = |placed: &Placed| {
-            is_same(placed) && !placed.settled && placed.by != me && !capacity.is_asked_to_drop(placed)
-        };
-        Ok(capacity.placements().0.into_iter().find(is_so))
-    }
-
-    /// Checks if an earlier process of this node already made the same placement, so that the thing is not placed
-    /// twice.
-    async fn find_settled(
-        &self,
-        worker: &str,
-        is_same: impl Fn(&Placed) -> bool,
-    ) -> Result<Option<Placed>, CapacityError> {
         let find = |capacity: &Capacity| {
-            let is_so =
-                |placed: &Placed| is_same(placed) && self.is_left_behind(placed) && !capacity.is_asked_to_drop(placed);
-            capacity.placements().0.into_iter().find(is_so)
+            let is_usable =
+                |placed: &Placed| if placed.settled { self.is_left_behind(placed) } else { placed.by != me };
+            let is_so = |placed: &Placed| is_same(placed) && is_usable(placed) && !capacity.is_asked_to_drop(placed);
+            capacity.placements().0.into_iter().filter(is_so).min_by_key(|placed| placed.settled)
         };
-        if find(&self.read(worker)?).is_none() || !self.host.read_replica(|replica| replica.membership().has_quorum()) {
+        if find(&self.read(worker)?).is_none() {
+            return Ok(None);
+        }
+        // The placement may have been released before this request, and then the caller would get nothing.
+        wait_for_earlier_writes(&self.host, RELEASE_WAIT).await;
+        if !self.host.read_replica(|replica| replica.membership().has_caught_up()) {
+            return Ok(None);
+        }
+        let found = find(&self.read(worker)?);
+        if found.as_ref().is_none_or(|placed| !placed.settled) {
+            return Ok(found);
+        }
+        // Only the voters know whether a settled placement still exists.
+        if !self.host.read_replica(|replica| replica.membership().has_quorum()) {
             return Ok(None);
         }
         let (_, escrow) = self.decide(worker, |_, escrow| Ok(escrow.clone())).await?;
@@ -396,7 +397,7 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Writes edits that were planned from `read`. Skips edits that are no longer valid.
-    fn edit_after(&self, read: &Capacity, edits: Vec<Edit>) -> Result<(), CapacityError> {
+    pub(super) fn edit_after(&self, read: &Capacity, edits: Vec<Edit>) -> Result<(), CapacityError> {
         let address = address(&read.worker)?;
         let still_valid = |replica: &Replica| match capacity_in(replica, &read.worker, &address) {
             Ok((now, _)) => read.still_valid(edits, &now),

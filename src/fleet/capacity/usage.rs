@@ -229,11 +229,19 @@ impl Capacity {
     /// these requests and their placements. Call this only with rights that a quorum just reported.
     pub fn obsolete_drop_requests(&self) -> Vec<Edit> {
         let is_idle = |freed: &&Freed| !self.escrow.rights.contains_key(&freed.replica) && !self.names_settled(freed);
-        let taken_back = |freed: &Freed| {
-            let is_it = self.n_of(&freed.replica, &freed.thing) == Some(freed.n);
-            is_it.then(|| drop_cell(&freed.replica, &freed.thing)).into_iter().chain([freed.remove_edit()])
-        };
-        self.freed.iter().filter(is_idle).flat_map(taken_back).collect()
+        self.freed.iter().filter(is_idle).flat_map(|freed| self.fulfil(freed)).collect()
+    }
+
+    /// The edits with which a dead replica would have dropped the placements that were released.
+    pub(super) fn drops_owed_by(&self, gone: &str) -> Vec<Edit> {
+        let is_owed = |freed: &&Freed| freed.replica == gone && !self.names_settled(freed);
+        self.freed.iter().filter(is_owed).flat_map(|freed| self.fulfil(freed)).collect()
+    }
+
+    /// The edits that remove a request to drop a placement, together with that placement.
+    fn fulfil(&self, freed: &Freed) -> impl Iterator<Item = Edit> {
+        let is_it = self.n_of(&freed.replica, &freed.thing) == Some(freed.n);
+        is_it.then(|| drop_cell(&freed.replica, &freed.thing)).into_iter().chain([freed.remove_edit()])
     }
 }
 

@@ -6,6 +6,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, DocumentView, Edit, Write};
 use folkmoot_core::engine::hooks::Mutant;
@@ -80,6 +81,11 @@ impl Host for DataNode {
 
     fn prepare_ahead(&self, names: Vec<String>) {
         self.inner.quorum_requests.prepare_with_next(names);
+    }
+
+    fn request_clock_reports(&self, at: HybridTime) {
+        // A node that is broken asks nobody any more.
+        _ = self.inner.with_replica(|replica, now| replica.request_clock_reports(at, now));
     }
 
     fn edit_before_next_commit(

@@ -13,6 +13,10 @@ async fn place(http: &Http, thing: &str, memory_mb: u64) -> Reply {
     http.ask("PUT", &path, &[], json!({ "memory_mb": memory_mb })).await
 }
 
+async fn release(http: &Http, thing: &str) {
+    http.ask("DELETE", &format!("/v1/capacity/ash/placements/{thing}"), &[], Value::Null).await.ok();
+}
+
 async fn read(http: &Http) -> Value {
     http.get("/v1/capacity/ash").await.ok()
 }
@@ -159,7 +163,7 @@ async fn a_reclaim_frees_the_rights_of_a_killed_node_and_keeps_its_placements() 
     let a = cluster[0].http.clone();
     place(&cluster[2].http, "vms/7", 600).await.ok();
     place(&cluster[2].http, "vms/8", 100).await.ok();
-    cluster[2].http.ask("DELETE", "/v1/capacity/ash/placements/vms/8", &[], Value::Null).await.ok();
+    release(&cluster[2].http, "vms/8").await;
     cluster.agree().await;
     let gone = replica_of(&read(&a).await, cluster[2].id());
     // `folkmoot members replica ls` shows this part of the name, and a few digits of it are enough.
@@ -200,6 +204,67 @@ async fn a_restarted_node_reclaims_its_old_rights_and_keeps_its_placements() {
     let again = place(&node.http, "vms/7", 300).await.ok();
     assert_eq!(again["settled"], true, "a repeated request finds the settled placement");
     place(&node.http, "vms/8", 700).await.ok();
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_restarted_node_does_not_answer_with_a_reservation_that_was_released_while_it_was_down() {
+    let mut cluster = cluster(3).await;
+    place(&cluster[0].http, "vms/7", 300).await.ok();
+    cluster.agree().await;
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    // A write puts everything that the node has received on its disk.
+    create_vm(&cluster[2].http, "other").await;
+    cluster[2].kill();
+    release(&cluster[0].http, "vms/7").await;
+    cluster.restart(2).await;
+    place(&cluster[2].http, "vms/7", 300).await.refused(503, "no-quorum");
+    cluster.heal().await;
+    cluster.all_have_quorum().await;
+    place(&cluster[2].http, "vms/7", 300).await.ok();
+    cluster.agree().await;
+    until_placed(&cluster[0].http, &["vms/7"]).await;
+}
+
+#[tokio::test]
+async fn a_reservation_counts_if_it_follows_a_release_at_another_node_at_once() {
+    let cluster = cluster(3).await;
+    place(&cluster[0].http, "vms/7", 100).await.ok();
+    for round in 0..12 {
+        let [from, to] = [round % 2, (round + 1) % 2].map(|node| &cluster[node]);
+        let is_known =
+            |shown: &Value| shown["placements"][0]["by"].as_str().is_some_and(|by| by.starts_with(from.id()));
+        to.http.shows("/v1/capacity/ash", is_known).await;
+        release(&from.http, "vms/7").await;
+        let placed = place(&to.http, "vms/7", 100).await.ok();
+        assert!(placed["by"].as_str().unwrap().starts_with(to.id()), "round {round}: {placed}");
+    }
+    cluster.agree().await;
+    let repeated = place(&cluster[2].http, "vms/7", 100).await.ok();
+    assert!(repeated["by"].as_str().unwrap().starts_with(cluster[0].id()), "a repeat reserves nothing: {repeated}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_restart_frees_the_unused_right_even_if_there_are_too_many_reservations_to_settle() {
+    let mut cluster = cluster(1).await;
+    for start in 0..2 {
+        for n in 0..150 {
+            place(&cluster[0].http, &format!("disks/{start}-{n}"), 1).await.ok();
+        }
+        cluster[0].kill();
+        cluster.restart(0).await;
+        let free = json!({ "memory_mb": MEMORY - 150 * (start + 1) });
+        cluster[0].http.shows("/v1/capacity/ash", |shown| shown["free"] == free).await;
+    }
+    let http = &cluster[0].http;
+    place(http, "vms/7", 700).await.ok();
+    let shown = read(http).await;
+    assert_eq!((&shown["used"], &shown["void"]), (&json!({ "memory_mb": MEMORY }), &json!([])));
+    release(http, "disks/1-0").await;
+    release(http, "disks/1-1").await;
+    eventually("a released reservation makes room", async || place(http, "vms/8", 2).await, |it| it.status == 200)
+        .await;
 }
 
 /// Waits until exactly these things are placed, and no placement is void.

@@ -6,6 +6,8 @@ use std::time::Duration;
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::engine::{Liveness, Replica};
 use folkmoot_core::history::archive::{ArchiveError, ArchiveView, Selection};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::arrival::has_ops_of_reachable_members;
 use tokio::sync::oneshot;
 
 use super::History;
@@ -97,19 +99,11 @@ impl History {
     /// Waits like [`History::catch_up_with_members`]. Returns false if a reachable member may have more ops.
     pub(crate) async fn wait_for_reachable_members(&self, at: HybridTime, wait: Duration) -> bool {
         let inner = &self.node.inner;
-        let is_done = || {
-            let replica = inner.replica.read();
-            let can_answer = |node| {
-                replica.membership().liveness(&node) == Liveness::Alive
-                    && (replica.peers().established_ids().any(|other| other == node)
-                        || replica.membership().voters_reached().0 > 0)
-            };
-            !replica.members_with_unknown_ops(at).any(can_answer)
-        };
+        let is_done = || has_ops_of_reachable_members(&inner.replica.read(), at);
         if wait.is_zero() || is_done() {
             return is_done();
         }
-        let _ = inner.with_replica(|replica, now| replica.request_clock_reports(at, now));
+        self.node.request_clock_reports(at);
         inner.wait_until(wait, is_done).await
     }
 }
