@@ -8,8 +8,8 @@
 //!    never overwrites its successor, not even at a node that does not vote.
 //! 3. [`confirm`] lets a majority of the voters store the write, and decide that the lock is still held.
 //!
-//! The next holder waits for the confirmed writes in [`handover`](crate::handover). It may read at any node, so the
-//! mark of its grant names these writes too, and a node answers only if it [has them](may_read).
+//! The next holder waits for the confirmed writes in [`handover`]. It may read at any node, so the mark of its grant
+//! names these writes too, and a node answers only if it [has them](may_read).
 //!
 //! The upkeep deletes the fences from time to time, and counts these clean-ups. A fence is valid only until the next
 //! one, because that may have deleted the fence of a later holder. No clock takes part.

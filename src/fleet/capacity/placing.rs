@@ -34,8 +34,6 @@ const DROPPED_AT_ONCE: usize = 64;
 const IDLE: Duration = Duration::from_secs(60);
 /// A placement waits this long for the rights that it has recalled. The other nodes look twice a second.
 const RECALL_WAIT: Duration = Duration::from_secs(3);
-/// A placement waits this long for a release that may be on its way from another node.
-const RELEASE_WAIT: Duration = Duration::from_secs(3);
 pub(super) const RECALL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A handle to the capacity of the cluster's workers. It sets their limits, and reserves and releases resources for
@@ -204,16 +202,16 @@ impl<H: Host> Capacities<H> {
     ) -> Result<Option<Placed>, CapacityError> {
         let me = self.me().to_string();
         let find = |capacity: &Capacity| {
-            let is_usable =
-                |placed: &Placed| if placed.settled { self.is_left_behind(placed) } else { placed.by != me };
-            let is_so = |placed: &Placed| is_same(placed) && is_usable(placed) && !capacity.is_asked_to_drop(placed);
+            let is_so = |placed: &Placed| {
+                is_same(placed) && (placed.settled || placed.by != me) && !capacity.is_asked_to_drop(placed)
+            };
             capacity.placements().0.into_iter().filter(is_so).min_by_key(|placed| placed.settled)
         };
         if find(&self.read(worker)?).is_none() {
             return Ok(None);
         }
         // The placement may have been released before this request, and then the caller would get nothing.
-        wait_for_earlier_writes(&self.host, RELEASE_WAIT).await;
+        wait_for_earlier_writes(&self.host).await;
         if !self.host.read_replica(|replica| replica.membership().has_caught_up()) {
             return Ok(None);
         }
@@ -267,7 +265,12 @@ impl<H: Host> Capacities<H> {
     /// capacity is free when that node learns of the release. If a dead replica placed it, a quorum must agree. A
     /// second release changes nothing.
     pub async fn release(&self, worker: &str, thing: &str) -> Result<Released, CapacityError> {
-        let released = self.release_in_memory(worker, thing).await?;
+        let mut released = self.release_in_memory(worker, thing).await?;
+        if released == Released::Nothing {
+            // Another node may have placed the thing a moment ago.
+            wait_for_earlier_writes(&self.host).await;
+            released = self.release_in_memory(worker, thing).await?;
+        }
         self.host.wait_durable().await?;
         Ok(released)
     }
@@ -334,13 +337,8 @@ impl<H: Host> Capacities<H> {
 
     /// True if this process has made the placement, or an earlier process of this host whose right has ended.
     pub(crate) fn is_of_this_host(&self, placed: &Placed) -> bool {
-        placed.by == self.me().to_string() || self.is_left_behind(placed)
-    }
-
-    /// True if an earlier process of this host made the placement.
-    fn is_left_behind(&self, placed: &Placed) -> bool {
-        let by = placed.by.parse::<ReplicaId>();
-        placed.settled && by.is_ok_and(|by| self.host.read_replica(|replica| replica.membership().is_predecessor(&by)))
+        let is_predecessor = |by: ReplicaId| self.host.read_replica(|replica| replica.membership().is_predecessor(&by));
+        placed.by == self.me().to_string() || placed.settled && placed.by.parse().is_ok_and(is_predecessor)
     }
 
     fn shared_account(&self, worker: &str) -> Result<Arc<SharedAccount<H::Time>>, CapacityError> {

@@ -1,5 +1,5 @@
-//! Records the [evidence](crate::partitions::evidence) for the reports of partitions. One voter with a quorum does it,
-//! so that no older version of a record can win over a newer one.
+//! Records the [evidence] for the reports of partitions. One voter with a quorum does it, so that no older version of a
+//! record can win over a newer one.
 
 use std::ops::Bound;
 use std::time::Duration;

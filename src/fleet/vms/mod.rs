@@ -45,6 +45,7 @@ use folkmoot_core::document::collections::VM_LEASE_ENDED;
 use folkmoot_core::document::{AddressError, Edit};
 use folkmoot_core::engine::paxos::{Decision, LeaseState, Take};
 pub use namesakes::Origin;
+use namesakes::RUNNING_FROM;
 pub use running::{VmCaller, VmRun, VmStop, Vms};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
@@ -428,7 +429,7 @@ impl Vm {
             hidden_snapshots: hidden,
             restarts: fields.get("restarts").and_then(Json::as_i64).unwrap_or_default(),
             running_on: names("running_on").map(str::to_owned).collect(),
-            running_from: namesakes::hosts_in(map(namesakes::RUNNING_FROM)),
+            running_from: namesakes::hosts_in(map(RUNNING_FROM)),
             supervised_on: supervised.into_iter().map(|(host, _)| host).collect(),
             last_supervised_on: ended.into_iter().map(|(host, _)| host).collect(),
             running_under: tokens.into_iter().filter_map(|(host, of)| Some((host, of.as_u64()?))).collect(),
@@ -591,7 +592,7 @@ pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
     if has_host(&fields) {
         fields.insert("power_state".to_owned(), Power::Stopped.name().into());
     }
-    let of_run = ["running_on", "running_under", namesakes::RUNNING_FROM, "supervised_under", VM_LEASE_ENDED];
+    let of_run = ["running_on", "running_under", RUNNING_FROM, "supervised_under", VM_LEASE_ENDED];
     let of_hosts = ["host", "migration", failover::PINNED_TO, namesakes::ORIGIN, deletion::DELETED_CREATIONS];
     for field in of_hosts.into_iter().chain(of_run).chain(supervision::FIELDS) {
         fields.remove(field);
@@ -599,11 +600,15 @@ pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
     fields
 }
 
-/// Returns the edits that mark the VM as running on a host. The edits write the power state even if it is already
-/// `running`. The previous host may write `stopped` concurrently, and that write must not win.
+/// Returns the edits that mark the VM as running on a host. The stop of the previous run may be reported concurrently,
+/// even for the same worker, and must not win. Unchanged values would not be written, so the edits first remove them.
 pub fn started(vm: &Vm, worker: &str, token: u64) -> Vec<Edit> {
     let field = || "power_state".to_owned();
-    let anew = (vm.power == Power::Running).then(|| Edit::Unset { field: field() });
+    let anew = [
+        (vm.power == Power::Running).then(|| Edit::Unset { field: field() }),
+        vm.running_on.contains(worker).then(|| Edit::Remove { field: "running_on".into(), value: worker.into() }),
+        vm.running_from.get(worker).map(|_| Edit::UnsetKey { field: RUNNING_FROM.into(), key: worker.to_owned() }),
+    ];
     let runs = [
         Edit::Set { field: field(), value: Power::Running.name().into() },
         Edit::Add { field: "running_on".into(), value: worker.into() },
@@ -611,7 +616,7 @@ pub fn started(vm: &Vm, worker: &str, token: u64) -> Vec<Edit> {
     ];
     let forget = |host: &String| Edit::UnsetKey { field: "supervised_under".into(), key: host.clone() };
     let forgotten = vm.last_supervised_on.iter().map(forget);
-    anew.into_iter().chain(runs).chain(forgotten).chain(supervision::after_start(vm, worker)).collect()
+    anew.into_iter().flatten().chain(runs).chain(forgotten).chain(supervision::after_start(vm, worker)).collect()
 }
 
 /// Returns the edits that mark the VM as stopped on a host. The power state stays unchanged if another host
@@ -622,7 +627,7 @@ pub fn stopped(vm: &Vm, worker: &str) -> Vec<Edit> {
         edits.push(Edit::UnsetKey { field: "running_under".into(), key: worker.to_owned() });
     }
     if vm.running_from.contains_key(worker) {
-        edits.push(Edit::UnsetKey { field: namesakes::RUNNING_FROM.into(), key: worker.to_owned() });
+        edits.push(Edit::UnsetKey { field: RUNNING_FROM.into(), key: worker.to_owned() });
     }
     if vm.running_on.iter().all(|host| host == worker) {
         edits.push(Edit::Set { field: "power_state".into(), value: Power::Stopped.name().into() });

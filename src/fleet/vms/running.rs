@@ -19,6 +19,7 @@ use super::supervision::end_of_stray;
 use super::{
     COLLECTION, FailoverMode, Migration, Origin, Stray, Vm, VmError, check_worker, migration_decision, started, stopped,
 };
+use crate::arrival::wait_for_earlier_writes;
 use crate::capacity::Capacities;
 use crate::deciding::{DecideError, Decided, decide, read_decided};
 use crate::host::{Host, either, read_fields};
@@ -354,10 +355,15 @@ impl<H: Host> Vms<H> {
             return Ok(VmStop { unreleased: None });
         }
         let lock = read_lock(&self.host, address.as_str()).await;
-        let vm = self.get(id)?;
         let holder = |lock: &Lock| lock.held.as_ref().map(|held| held.holder.clone());
+        let is_current = lock.as_ref().is_ok_and(|lock| holder(lock).as_deref() == Some(worker) && lock.token == token);
+        // The stop can remove only those marks of the start that have arrived from the node that made them.
+        if is_current && self.get(id)?.runs_under(worker, token) != Some(true) {
+            wait_for_earlier_writes(&self.host).await;
+        }
+        let vm = self.get(id)?;
         let may_stop = match (&lock, vm.runs_under(worker, token)) {
-            (Ok(lock), _) if holder(lock).as_deref() == Some(worker) => lock.token == token,
+            (Ok(lock), _) if holder(lock).as_deref() == Some(worker) => is_current,
             (_, Some(is_so)) => is_so,
             // A direct write to `running_on` records no token. Accept any token that was issued before.
             (Ok(lock), None) => (1..lock.token + u64::from(lock.held.is_none())).contains(&token),

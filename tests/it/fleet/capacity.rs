@@ -203,6 +203,8 @@ async fn a_restarted_node_reclaims_its_old_rights_and_keeps_its_placements() {
     .await;
     let again = place(&node.http, "vms/7", 300).await.ok();
     assert_eq!(again["settled"], true, "a repeated request finds the settled placement");
+    cluster.agree().await;
+    assert_eq!(place(&cluster[0].http, "vms/7", 300).await.ok(), again, "so does one at another node");
     place(&node.http, "vms/8", 700).await.ok();
 }
 
@@ -245,6 +247,54 @@ async fn a_reservation_counts_if_it_follows_a_release_at_another_node_at_once() 
 }
 
 #[tokio::test]
+async fn a_release_or_a_stop_counts_if_it_follows_the_reservation_or_the_start_at_another_node_at_once() {
+    let cluster = cluster(3).await;
+    let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
+    let ids = Vec::from_iter((0..8).map(|n| format!("v{n}")));
+    for id in &ids {
+        create_vm(&a, id).await;
+    }
+    cluster.agree().await;
+    for id in &ids {
+        for n in 0..5 {
+            place(&a, &format!("disks/{id}-{n}"), 1).await.ok();
+            release(&b, &format!("disks/{id}-{n}")).await;
+        }
+        let token = run_vm(&a, id, "ash", 600_000).await;
+        stop_vm(&b, id, token).await;
+    }
+    cluster.agree().await;
+    for id in &ids {
+        let vm = a.get(&format!("/v1/vms/{id}")).await.ok();
+        assert_eq!((&vm["power"], &vm["running_on"]), (&json!("stopped"), &json!([])), "{vm}");
+    }
+    until_placed(&a, &[]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for a partition and for a lease"]
+async fn a_vm_keeps_its_room_if_the_stop_of_its_earlier_run_on_the_same_worker_arrives_late() {
+    let cluster = cluster(3).await;
+    let [a, c] = [0, 2].map(|node| cluster[node].http.clone());
+    a.ask("PUT", "/v1/capacity/ash", &[], json!({ "memory_mb": 100 })).await.ok();
+    create_vm(&a, "first").await;
+    create_vm(&a, "second").await;
+    cluster.agree().await;
+    let token = run_vm(&c, "first", "ash", 2_000).await;
+    cluster.agree().await;
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    stop_vm(&c, "first", token).await;
+    run_vm(&a, "first", "ash", 600_000).await;
+    cluster.heal().await;
+    cluster.agree().await;
+    cluster.all_have_quorum().await;
+    for http in [&a, &c] {
+        assert_eq!(http.get("/v1/vms/first").await.ok()["running_on"], json!(["ash"]));
+        http.post("/v1/vms/second/run", json!({ "worker": "ash", "lease_ms": 600_000 })).await.refused(409, "no-room");
+    }
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn a_restart_frees_the_unused_right_even_if_there_are_too_many_reservations_to_settle() {
     let mut cluster = cluster(1).await;
@@ -284,6 +334,10 @@ async fn create_vm(http: &Http, id: &str) {
 async fn run_vm(http: &Http, id: &str, worker: &str, lease_ms: u64) -> Value {
     let request = json!({ "worker": worker, "lease_ms": lease_ms, "wait_ms": 20_000 });
     http.post(&format!("/v1/vms/{id}/run"), request).await.ok()["token"].clone()
+}
+
+async fn stop_vm(http: &Http, id: &str, token: Value) {
+    http.ask("DELETE", &format!("/v1/vms/{id}/run"), &[], json!({ "worker": "ash", "token": token })).await.ok();
 }
 
 #[tokio::test]
