@@ -265,12 +265,8 @@ impl<H: Host> Capacities<H> {
     /// capacity is free when that node learns of the release. If a dead replica placed it, a quorum must agree. A
     /// second release changes nothing.
     pub async fn release(&self, worker: &str, thing: &str) -> Result<Released, CapacityError> {
-        let mut released = self.release_in_memory(worker, thing).await?;
-        if released == Released::Nothing {
-            // Another node may have placed the thing a moment ago.
-            wait_for_earlier_writes(&self.host).await;
-            released = self.release_in_memory(worker, thing).await?;
-        }
+        // It must not wait for placements that are on their way: it would also release one that is made meanwhile.
+        let released = self.release_in_memory(worker, thing).await?;
         self.host.wait_durable().await?;
         Ok(released)
     }

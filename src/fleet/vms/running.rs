@@ -354,16 +354,18 @@ impl<H: Host> Vms<H> {
             self.write(&address, vec![edit]).await?;
             return Ok(VmStop { unreleased: None });
         }
-        let lock = read_lock(&self.host, address.as_str()).await;
+        let mut lock = read_lock(&self.host, address.as_str()).await;
         let holder = |lock: &Lock| lock.held.as_ref().map(|held| held.holder.clone());
         let is_current = lock.as_ref().is_ok_and(|lock| holder(lock).as_deref() == Some(worker) && lock.token == token);
         // The stop can remove only those marks of the start that have arrived from the node that made them.
         if is_current && self.get(id)?.runs_under(worker, token) != Some(true) {
             wait_for_earlier_writes(&self.host).await;
+            // The next run may have begun meanwhile.
+            lock = read_lock(&self.host, address.as_str()).await;
         }
         let vm = self.get(id)?;
         let may_stop = match (&lock, vm.runs_under(worker, token)) {
-            (Ok(lock), _) if holder(lock).as_deref() == Some(worker) => is_current,
+            (Ok(lock), _) if holder(lock).as_deref() == Some(worker) => lock.token == token,
             (_, Some(is_so)) => is_so,
             // A direct write to `running_on` records no token. Accept any token that was issued before.
             (Ok(lock), None) => (1..lock.token + u64::from(lock.held.is_none())).contains(&token),

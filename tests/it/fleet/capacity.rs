@@ -247,19 +247,16 @@ async fn a_reservation_counts_if_it_follows_a_release_at_another_node_at_once() 
 }
 
 #[tokio::test]
-async fn a_release_or_a_stop_counts_if_it_follows_the_reservation_or_the_start_at_another_node_at_once() {
+async fn a_stop_counts_if_it_follows_the_start_at_another_node_at_once() {
     let cluster = cluster(3).await;
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
-    let ids = Vec::from_iter((0..8).map(|n| format!("v{n}")));
+    let ids = Vec::from_iter((0..2).map(|n| format!("v{n}")));
     for id in &ids {
         create_vm(&a, id).await;
     }
     cluster.agree().await;
+    b.post("/v1/chaos/block", json!({ "peers": [], "delays_ms": { cluster[0].id(): 300 } })).await.ok();
     for id in &ids {
-        for n in 0..5 {
-            place(&a, &format!("disks/{id}-{n}"), 1).await.ok();
-            release(&b, &format!("disks/{id}-{n}")).await;
-        }
         let token = run_vm(&a, id, "ash", 600_000).await;
         stop_vm(&b, id, token).await;
     }
