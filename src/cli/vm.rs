@@ -10,7 +10,7 @@ use folkmoot_contract::{
     Vm, VmDisk, VmFailover, VmFault, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped,
 };
 use folkmoot_core::engine::paxos::LeaseState;
-use folkmoot_fleet::vms::{FailoverMode, Migration, Stray, VmError, VmSpec};
+use folkmoot_fleet::vms::{COLLECTION, FailoverMode, Migration, Stray, VmError, VmSpec};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, word_of};
 use jiff::Timestamp;
@@ -21,6 +21,8 @@ use crate::{input, job};
 
 /// The pause between two reads while a VM stops.
 const LOOK: Duration = Duration::from_millis(200);
+/// The number of reads that wait for a run to show in the VM's document, or to end.
+const UNMARKED_LOOKS: usize = 25;
 
 /// Create and manage VMs. Each VM runs on only one worker at a time.
 #[derive(Debug, Subcommand)]
@@ -285,7 +287,8 @@ fn supervised_token(vm: &Vm) -> Option<u64> {
 
 /// Waits until the supervisor has followed an order, or has lost its lease. Fails if the VM may still run, because the
 /// caller may want to use its disk.
-async fn await_stop(client: &Client, mut vm: Vm, output: Output) -> Result<Vm, Error> {
+async fn await_stop(client: &Client, vm: Vm, output: Output) -> Result<Vm, Error> {
+    let mut vm = await_marks(client, vm).await?;
     let id = vm.id.clone();
     let host = vm.host.clone();
     let ordered = supervised_token(&vm);
@@ -307,12 +310,31 @@ async fn await_stop(client: &Client, mut vm: Vm, output: Output) -> Result<Vm, E
         Some(_) if !vm.keep_stopped && vm.migration.is_none() && vm.host == host => {
             Err(Error::Failed(format!("VM {id} still runs, because somebody has run `folkmoot vm start`")))
         }
-        Some((worker, token)) => Err(Error::Failed(format!(
-            "the stop is ordered, but VM {id} may still run on {worker}. Make sure that it has ended there. Then run \
-             `{}`",
-            report_stop_command(&id, worker, Some(*token))
-        ))),
+        Some((worker, token)) => Err(may_still_run(&id, worker, *token)),
     }
+}
+
+/// Fails if a worker holds the VM, but the VM's document does not show that run. That is normal for a moment at each
+/// start and stop. It lasts if the VM was deleted during the run, and then created again.
+async fn await_marks(client: &Client, mut vm: Vm) -> Result<Vm, Error> {
+    let unmarked_host = |vm: &Vm| vm.host.clone().filter(|host| !vm.running_under.contains_key(host));
+    for _ in 0..UNMARKED_LOOKS {
+        if unmarked_host(&vm).is_none() {
+            break;
+        }
+        tokio::time::sleep(LOOK).await;
+        vm = client.vms().get(&vm.id).await?;
+    }
+    let Some(worker) = unmarked_host(&vm) else { return Ok(vm) };
+    let lock = client.locks().get(&format!("{COLLECTION}/{}", vm.id)).await?;
+    Err(may_still_run(&vm.id, &worker, lock.token))
+}
+
+fn may_still_run(id: &str, worker: &str, token: u64) -> Error {
+    Error::Failed(format!(
+        "the stop is ordered, but VM {id} may still run on {worker}. Make sure that it has ended there. Then run `{}`",
+        report_stop_command(id, worker, Some(token))
+    ))
 }
 
 fn after_stop(Vm { id, keep_stopped, .. }: &Vm) -> String {

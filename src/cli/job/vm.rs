@@ -11,12 +11,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, Holding, Leased};
+use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, Holding, Leased, RequestOptions};
 use folkmoot_contract::base::shell;
 use folkmoot_contract::base::vms::report_stop_command;
 use folkmoot_contract::boot_clock::boot_time;
-use folkmoot_contract::{Vm, VmHeartbeat, VmStopRequest};
+use folkmoot_contract::{Consistency, VmHeartbeat, VmStopRequest};
 use folkmoot_core::clock::Millis;
+use folkmoot_fleet::vms::running::address;
 use folkmoot_fleet::vms::{FailoverMode, Stray};
 use folkmoot_guards::guard::KILL_AGAIN;
 use folkmoot_guards::libvirt::{Domain, Presence, Unfit};
@@ -447,19 +448,40 @@ impl Supervisor<'_> {
     /// Sends heartbeats, and passes on the reason of each order to stop the VM. A failed read never stops the VM.
     async fn beat(&self, token: u64, paused: &Cell<Option<bool>>, on_order: impl Fn(String)) -> Infallible {
         let candidacy = self.candidacy();
+        let mut has_missed_vm = false;
         loop {
             sleep(LOOK).await;
             let heartbeat = candidacy.heartbeat(self.progress.is_stuck.get().then_some(Stray::Unkillable));
             let heartbeat = VmHeartbeat { paused: paused.take(), ..heartbeat };
             let beat = |client| candidacy.beat(client, &heartbeat);
-            let read = candidacy.nodes.once(DECISION_TIME, beat).await.ok().map(|answer| answer.vm);
+            let vm = match candidacy.nodes.once(DECISION_TIME, beat).await {
+                Ok(answer) => answer.vm,
+                Err(error) => {
+                    if error.status() == Some(404) && !std::mem::replace(&mut has_missed_vm, true) {
+                        let id = &self.setup.args.id;
+                        self.say(format!("VM {id} keeps running, but its node does not have it. It may be deleted"));
+                    }
+                    continue;
+                }
+            };
             // A node that is behind can still show an order for an earlier run.
-            match read.filter(|vm| vm.running_under.get(&self.worker) == Some(&token)) {
-                Some(Vm { keep_stopped: true, .. }) => on_order("somebody has run `folkmoot vm stop`".to_owned()),
-                Some(Vm { migration: Some(migration), .. }) => on_order(format!("it moves to {}", migration.to)),
-                _ => {}
+            let shows_this_run = vm.running_under.get(&self.worker) == Some(&token);
+            if vm.keep_stopped && (shows_this_run || self.is_stop_decided().await) {
+                on_order("somebody has run `folkmoot vm stop`".to_owned());
+            } else if let Some(migration) = vm.migration.filter(|_| shows_this_run) {
+                on_order(format!("it moves to {}", migration.to));
             }
         }
+    }
+
+    /// Asks the voters whether the VM must stop. A VM that was deleted during this run, and then created again, never
+    /// shows the run.
+    async fn is_stop_decided(&self) -> bool {
+        let Ok(address) = &address(&self.setup.args.id) else { return false };
+        let options = &RequestOptions::default();
+        let read = |client: Client| async move { client.documents().get(address, Consistency::Quorum, options).await };
+        let decided = self.candidacy().nodes.once(DECISION_TIME, read).await;
+        decided.is_ok_and(|vm| vm.fields.get("keep_stopped").is_some_and(|is_stopped| is_stopped == true))
     }
 
     /// Reports the stop, which ends the lease. After a signal, it tries each node only once more.

@@ -97,6 +97,36 @@ async fn a_supervisor_frees_the_vm_and_exits_with_the_code_of_its_command() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_vm_that_was_deleted_during_its_run_and_created_again_can_be_stopped() {
+    let site = Site { cluster: Cluster::voting(3).await, id: "ghost" };
+    let creations = ["vm create ID --cpus 1 --memory-mb 1", "vm create ID-by-hand --cpus 1 --memory-mb 1"];
+    for words in creations {
+        site.cli(words).await.ok();
+    }
+    site.cluster.agree().await;
+    site.cluster.partition(&[&[0, 1], &[2]]).await;
+    for name in ["vms/ghost", "vms/ghost-by-hand"] {
+        site.cluster[2].cli(&["rm", name]).await.ok();
+    }
+    let ash = site.supervisor("ash --standby", GUEST, "starts").await;
+    site.line("ash.pids").await;
+    site.cli("vm run ID-by-hand --worker oak --lease 10m").await.ok();
+    site.cluster.heal().await;
+    site.cluster.agree().await;
+    text(&ash, "may be deleted").await;
+    for words in creations {
+        site.cli(words).await.ok();
+    }
+    site.cli("vm stop ID").await.ok();
+    assert!(!site.has_guest());
+    let report = "vm stop ghost-by-hand --worker oak --token 1";
+    assert!(site.cli("vm stop ID-by-hand").await.failed(1).contains(report));
+    site.cli(report).await.ok();
+    site.cli("vm stop ID-by-hand").await.ok();
+}
+
+#[tokio::test]
 #[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
 async fn a_command_that_succeeds_at_once_keeps_the_vm_from_all_other_hosts() {
     let site = Site::new("daemon").await;
