@@ -186,7 +186,6 @@ pub fn worker_of(id: &str, fields: &Map<String, Json>, alive: bool) -> Worker {
 pub fn change_status(worker: &Worker, status: Status) -> Result<Vec<Edit>, WorkerError> {
     match worker.status {
         Status::Gone => Err(WorkerError::Gone(worker.id.clone())),
-        now if now == status => Ok(Vec::new()),
         _ => Ok(vec![set_status(status)]),
     }
 }

@@ -53,7 +53,7 @@ fn a_worker_that_left_cannot_drain_or_send_heartbeats_until_it_registers() {
     let draining = worker("w", json!({ "status": "draining" }));
     assert_eq!(
         (change_status(&draining, Status::Draining).unwrap(), change_status(&draining, Status::Active).unwrap()),
-        (vec![], vec![set_status(Status::Active)])
+        (vec![set_status(Status::Draining)], vec![set_status(Status::Active)])
     );
     assert!(!draining.is_active() && !gone.is_active());
 }

@@ -13,7 +13,7 @@ use folkmoot_fleet::presence::PresenceFields;
 use crate::Error;
 use crate::data::DataNode;
 use crate::data::read::{ResolvedDocument, resolve_document};
-use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
+use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, Unchanged, WriteBody, WriteError};
 use crate::fleet::presence::Heartbeat;
 
 /// The maximum number of agents to read for one task. Each side of a partition may have added [`AGENTS_MAX`] agents.
@@ -42,7 +42,7 @@ impl Agents {
             let others = self.list()?.iter().filter(|other| other.agent != agent).count();
             Ok(WriteBody::Edits(beat.record(join(role, others, now_ms)?)))
         };
-        self.node.read_modify_write(&address, Missing::Create, Durability::Local, change).await
+        self.node.read_modify_write(&address, Missing::Create, Unchanged::Skip, Durability::Local, change).await
     }
 
     /// Changes the state and data of an agent. An empty change is only a heartbeat.
@@ -128,6 +128,14 @@ impl Agents {
             let resolved = resolved.ok_or_else(|| self.not_found(agent))?;
             Ok(WriteBody::Edits(edits(&self.read(agent, &resolved))?))
         };
-        self.node.read_modify_write(&address(&self.task, agent)?, Missing::Refuse, Durability::Local, change).await
+        self.node
+            .read_modify_write(
+                &address(&self.task, agent)?,
+                Missing::Refuse,
+                Unchanged::Skip,
+                Durability::Local,
+                change,
+            )
+            .await
     }
 }

@@ -36,7 +36,7 @@ use crate::data::find::Paging;
 use crate::data::idempotency::write_once;
 use crate::data::read::ResolvedDocument;
 use crate::data::watch::watch_change_signal;
-use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody};
+use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, Unchanged, WriteBody};
 
 struct Embedded(DataNode);
 
@@ -124,7 +124,7 @@ impl Backend for Embedded {
                 let (patch, indivisible) = plan(&stored, &|name| schema.current_name(name).to_owned())?;
                 Ok::<_, Error>((WriteBody::Update(patch), indivisible.into_iter().collect()))
             };
-            self.0.read_modify_write(&address, Missing::Refuse, durability, change).await.map(written)
+            self.0.read_modify_write(&address, Missing::Refuse, Unchanged::Skip, durability, change).await.map(written)
         })
     }
 

@@ -32,7 +32,9 @@ use crate::data::read::{paginate, resolve_copies};
 use crate::data::requester::Requester;
 use crate::data::snapshot::Snapshot;
 use crate::data::write::decision::DecideError;
-use crate::data::write::{Created, DocumentWrite, Durability, Missing, ReadyWrite, Receipt, SharedWrite, WriteError};
+use crate::data::write::{
+    Created, DocumentWrite, Durability, Missing, ReadyWrite, Receipt, SharedWrite, WriteError, WriteOrigin,
+};
 
 /// The number of tasks that one call retries or discards. It takes 8 rounds of decisions, so a few seconds on slow
 /// links.
@@ -124,7 +126,8 @@ impl RawQueue {
         }
         let edit = DocumentWrite::edit(Address::new(retention::COLLECTION, &self.0.name)?, retention::edits(change)?);
         let write = DocumentWrite { missing: Missing::Create, ..edit };
-        Ok(self.0.host.write_as_owner(vec![write], Durability::Local).await?)
+        // Unchanged settings are written too. Otherwise a repeated pause would lose against an earlier, unseen resume.
+        Ok(self.0.host.write_as(WriteOrigin::Owner, vec![write], Durability::Local).await?)
     }
 
     /// Retries up to 256 failed tasks, in the order of their ids. Pass the `next` of the result as `after`, until it is

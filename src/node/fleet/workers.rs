@@ -26,7 +26,7 @@ use folkmoot_fleet::{Host, vms};
 use crate::Error;
 use crate::data::DataNode;
 use crate::data::read::ResolvedDocument;
-use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody};
+use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, Unchanged, WriteBody};
 use crate::fleet::capacity::Capacities;
 use crate::fleet::hosted_workers::HostedWorkers;
 use crate::fleet::presence::Heartbeat;
@@ -85,7 +85,7 @@ impl Workers {
             let worker = resolved.map(|resolved| self.worker(id, &resolved));
             Ok(WriteBody::Edits(beat.record(register(worker.as_ref(), spec, now_ms)?)))
         };
-        self.node.read_modify_write(&address, Missing::Create, Durability::Local, change).await
+        self.node.read_modify_write(&address, Missing::Create, Unchanged::Write, Durability::Local, change).await
     }
 
     /// Changes the capacity and labels. Does not count as a heartbeat.
@@ -99,7 +99,7 @@ impl Workers {
             return Err(WorkerError::SharesHost(pool).into());
         }
         self.change_limits(id, spec).await?;
-        self.edit(id, |worker| update(Some(worker), spec)).await
+        self.edit(id, Unchanged::Write, |worker| update(Some(worker), spec)).await
     }
 
     /// Once a worker has limits, only a quorum can change its capacity.
@@ -128,7 +128,7 @@ impl Workers {
                 edits.extend(tasks.with_index(|index| figures::count_listed_claims(worker, running, index.tally())));
                 Ok(beat.record(edits))
             };
-            return self.edit(id, edits).await;
+            return self.edit(id, Unchanged::Skip, edits).await;
         }
         let edits = beat.record(heartbeat(&self.without_figures(id)?, None, now_ms)?);
         Ok(self.node.write(vec![DocumentWrite::edit(address.clone(), edits)], Durability::Memory).await?)
@@ -159,7 +159,7 @@ impl Workers {
             let resolved = resolved.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
             Ok(WriteBody::Edits(metrics::publish(&resolved.view.fields, values, now_ms)?))
         };
-        self.node.read_modify_write(&address(id)?, Missing::Refuse, Durability::Memory, change).await
+        self.node.read_modify_write(&address(id)?, Missing::Refuse, Unchanged::Skip, Durability::Memory, change).await
     }
 
     /// Each metric of the workers that have these labels: the values with their ages, and their sum, mean and extremes.
@@ -180,7 +180,7 @@ impl Workers {
                 ImplicitHeartbeat { worker: id, host: None, node: None, may_write: true },
             );
         }
-        self.edit(id, |worker| change_status(worker, Status::Draining)).await
+        self.edit(id, Unchanged::Write, |worker| change_status(worker, Status::Draining)).await
     }
 
     /// Lets a drained worker take work again.
@@ -188,7 +188,7 @@ impl Workers {
         if let Some(Withheld::HostDrained(host)) = self.withheld(id) {
             return Err(WorkerError::HostDrained(host).into());
         }
-        self.edit(id, |worker| change_status(worker, Status::Active)).await
+        self.edit(id, Unchanged::Write, |worker| change_status(worker, Status::Active)).await
     }
 
     /// The reason why a worker gets no new work, if there is one.
@@ -236,7 +236,7 @@ impl Workers {
     /// Records that the worker leaves. The worker returns when it registers again, or when the node on its host
     /// restarts.
     pub async fn leave(&self, id: &str) -> Result<Receipt, Error> {
-        self.edit(id, |worker| Ok(leave(worker))).await
+        self.edit(id, Unchanged::Write, |worker| Ok(leave(worker))).await
     }
 
     /// The worker as this node knows it.
@@ -407,13 +407,14 @@ impl Workers {
     async fn edit(
         &self,
         id: &str,
+        unchanged: Unchanged,
         edits: impl Fn(&Worker) -> Result<Vec<Edit>, WorkerError>,
     ) -> Result<Receipt, Error> {
         let change = |resolved: Option<ResolvedDocument>| {
             let resolved = resolved.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
             Ok(WriteBody::Edits(edits(&self.worker(id, &resolved))?))
         };
-        self.node.read_modify_write(&address(id)?, Missing::Refuse, Durability::Local, change).await
+        self.node.read_modify_write(&address(id)?, Missing::Refuse, unchanged, Durability::Local, change).await
     }
 }
 

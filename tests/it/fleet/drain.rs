@@ -150,6 +150,49 @@ async fn a_declared_capacity_and_a_drain_win_over_a_concurrent_claim() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_repeated_order_wins_over_an_earlier_one_from_the_other_side_of_a_partition() {
+    let cluster = Cluster::voting(3).await;
+    let run = async |node: usize, lines: &[&str]| {
+        for line in lines {
+            cli(&cluster[node], line).await.ok();
+        }
+    };
+    run(0, &["worker register drained", "worker register gone"]).await;
+    let orders = [
+        "worker drain drained",
+        "worker leave gone",
+        "worker register registered --cpus 2 --label zone=eu",
+        "worker update drained --cpus 2 --label zone=eu",
+        "queue pause q",
+        "queue set q --retention 2h",
+    ];
+    run(0, &orders).await;
+    cluster.agree().await;
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    let opposites = [
+        "worker drain drained --undo",
+        "worker register gone",
+        "worker register registered --cpus 1 --label zone=us",
+        "worker update drained --cpus 1 --label zone=us",
+        "queue resume q",
+        "queue set q --retention 1m",
+    ];
+    run(2, &opposites).await;
+    run(0, &orders).await;
+    cluster.heal().await;
+    cluster.agree().await;
+    let http = &cluster[2].http;
+    assert_eq!([status(http, "drained").await, status(http, "gone").await], ["draining", "gone"]);
+    for id in ["drained", "registered"] {
+        let worker = http.get(&format!("/v1/workers/{id}")).await.ok();
+        assert_eq!((&worker["capacity"], &worker["labels"]), (&json!({ "cpus": 2 }), &json!({ "zone": "eu" })), "{id}");
+    }
+    let queue = http.get("/v1/docs/queues/q").await.ok();
+    assert_eq!((&queue["fields"]["paused"], &queue["fields"]["retention_ms"]), (&json!(true), &json!(7_200_000)));
+}
+
+#[tokio::test]
 async fn a_drain_of_a_node_covers_the_workers_of_its_host_and_a_vm_without_a_lease() {
     let mut cluster = Cluster::empty().await;
     let mut launch = cluster.next("memory");

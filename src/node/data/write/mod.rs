@@ -41,6 +41,7 @@ pub use folkmoot_fleet::write::WriteError;
 pub(crate) use group::OpenCommitGroup;
 pub use locks::RequestLocks;
 pub use multi_write::{AppliedWrite, MultiWriteOutcomes, WriteOutcome, replayed_writes, write_each};
+pub(crate) use request::Unchanged;
 pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
 pub(crate) use shared_write::ReadyWrite;
 pub use shared_write::{Created, SharedWrite};

@@ -138,6 +138,15 @@ pub enum Missing {
     Create,
 }
 
+/// What a write does with the values that it sets, but does not change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unchanged {
+    /// It skips them, so that a report or a heartbeat costs nothing when it is repeated.
+    Skip,
+    /// It writes them again. An order needs that, or it would lose against any concurrent order of the opposite.
+    Write,
+}
+
 /// A precondition of a write, like `If-Match` in HTTP. Only this node checks it, so two writers on different sides of a
 /// partition can both meet it, and conflict later.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use super::checks::{check_effects, check_request, check_values};
 use super::decision::Decision;
 use super::deletion::{ask_voters, may_need_voters, reinstate_tasks};
 use super::durability::{wait_clock_durable, wait_for_durability, wait_seq_on_disk};
-use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError, WriteId, WriteOrigin};
+use super::{DocumentWrite, Durability, IfMatch, Missing, Unchanged, WriteBody, WriteError, WriteId, WriteOrigin};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::{DataNode, decided, impact, reserved};
@@ -68,7 +68,7 @@ impl DataNode {
     }
 
     /// Checks and applies the writes as one transaction, and waits for `durability`.
-    pub(in crate::data) fn write_as(
+    pub(crate) fn write_as(
         &self,
         origin: WriteOrigin,
         writes: Vec<DocumentWrite>,
@@ -233,6 +233,7 @@ impl DataNode {
         &self,
         address: &Address,
         missing: Missing,
+        unchanged: Unchanged,
         durability: Durability,
         mut change: impl FnMut(Option<ResolvedDocument>) -> Result<B, E>,
     ) -> Result<Receipt, E> {
@@ -243,7 +244,8 @@ impl DataNode {
             let create_only = resolved.is_none();
             let (body, indivisible) = change(resolved)?.into();
             let address = address.clone();
-            let write = DocumentWrite { address, body, if_match, create_only, missing, diff: true, indivisible };
+            let diff = unchanged == Unchanged::Skip;
+            let write = DocumentWrite { address, body, if_match, create_only, missing, diff, indivisible };
             match self.write_and_unlock(Some(lock), WriteOrigin::Client, vec![write], durability).await {
                 Err(WriteError::Precondition { .. }) => {}
                 written => return Ok(written?),
