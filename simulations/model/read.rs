@@ -34,8 +34,8 @@ impl<'a> Reader<'a> {
     pub fn field(self) -> Vec<Outcome<'a>> {
         let live = self.live();
         let creations = self.history.creations(self.seen);
-        // "It can overrule one edit of a field, and spare an earlier or later one. The field can then show both edits
-        // or neither."
+        // "The deletion can overrule one edit and spare the other. You would expect to see only the spared edit, but
+        // the field can show both or neither."
         let mut lost = self.all().filter(|fact| fact.is_live(self.seen) && fact.is_lost(creations));
         // The page does not say how `inner` merges the leaves that a node without the schema has written.
         let has_foreign_leaves = self.field.inner != Kind::Undeclared && has_nested_edits(&live);

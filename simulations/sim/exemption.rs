@@ -39,8 +39,8 @@ exemptions! {
         "The result of a health check does not wait for the writes of other hosts, so that a host that lags still \
          learns which services are down.";
     SalvagedBatch, "a write from a damaged store is visible without its causes", "guarantees.md",
-        "A write that a node has recovered from its damaged store waits only for the values that it replaces, and for \
-         the creation of its document.";
+        "So the recovered write can appear before those other writes. But it never appears before the creation of \
+         its document, or before the values that it replaces.";
     WarnedHolder, "the holder of a lock lacks earlier writes, and was warned", "fleet/locks.md",
         "These are the writes that named no lock, or had an unknown outcome. You hold the lock, but such a write may \
          turn up later as a conflict.";
@@ -68,14 +68,15 @@ exemptions! {
         "The header `Folkmoot-Clock-Dropped` then tells you what another node may lack: old writes that you have \
          read (`reads`), or also your own oldest writes (`writes`).";
     StableWritesMissing, "a new or restored node serves a session without writes that all others have", "limits.md",
-        "A node can still lack some of these writes, and serve the session without them, if it was cut off just after \
-         it joined. So can a node whose disk was restored, if it reaches only nodes that lack them too.";
+        "A node can still lack some of these writes in two cases: it was cut off just after it joined, or its disk \
+         was restored and it reaches only nodes that lack them too. It then serves the session without those writes.";
     DiskSetBack, "a renewal, a drain or a capacity is lost, because its host's disk was set back", "guarantees.md",
         "Restoring a node's disk, or discarding its writes, also takes the node back.";
     LostHealthResults, "a service is stale, because the network has lost its results", "guarantees.md",
         "A read shows only what this node has received.";
     AgedByClock, "a wrong clock makes a health result stale, or ends an idempotency key early", "limits.md",
-        "After a restart or a catch-up, only wall clocks tell the age of a write.";
+        "After a restart or a catch-up, it also compares the write's timestamp with its own wall clock, and uses the \
+         higher age.";
     RestartIntoPast, "a host with a slow clock restarts, and writes into a past that looked final", "data/history.md",
         "A host that restarts with its clock behind can also write into the past, until it reaches another member.";
     SkewedPartitionReport, "the report of a partition is wrong, because the clocks differ", "cluster/partitions.md",
@@ -93,7 +94,7 @@ exemptions! {
     ConflictListBehind, "the list of conflicts is behind the state", "data/conflicts.md",
         "Slow rules make the list of conflicts lag behind the writes, and while it lags, searches use no index.";
     FinalPastChanged, "a member that returns writes into a past that looked final", "data/history.md",
-        "Expired and evicted members are not waited for, so one that returns can change a past that looked final.";
+        "If such a member returns, its writes can change a past that looked final.";
     WriteBeyondFence, "a write beyond a fence spreads", "cluster/replicas.md",
         "**Writes that another node has already applied stay**, and spread to all nodes, so overwrite them if they \
          are wrong.";
@@ -102,8 +103,8 @@ exemptions! {
     MessageCopied, "a message that was sent at two nodes is shown again", "fleet/messages.md",
         "If you repeat a send on the other side of a partition, the receiver may get both copies";
     LateMessage, "a message with a time to live comes after a later one", "fleet/messages.md",
-        "So a message that has expired at one node may still be alive at another, and if you move there, you can get \
-         it after a later one.";
+        "If you switch to that other node, you can get the message there, although you have already read later \
+         messages.";
     ExpiredMessage, "a wrong clock ends the time to live of a message early", "fleet/messages.md",
         "If that clock is ahead, messages expire early.";
     LockKeptForWarning, "an unused lock stays, because its next holder must be warned", "limits.md",
