@@ -706,9 +706,11 @@ mod tests {
         assert_eq!(two.migrate("elm"), Err(VmError::NotRunning), "no quorum decided on a host");
         assert_eq!(stopped(&one, "ash").len(), 2);
         assert_eq!(
-            (started(&one, "ash", 1).len(), started(&vm(json!({ "power_state": "running" })), "ash", 1).len()),
+            (started(&one, "oak", 1).len(), started(&vm(json!({ "power_state": "running" })), "ash", 1).len()),
             (3, 4)
         );
+        let removal = Edit::Remove { field: "running_on".into(), value: "ash".into() };
+        assert_eq!(started(&one, "ash", 2)[0], removal, "a worker that starts it again is added anew");
         assert_eq!(stopped(&two, "ash").len(), 1, "oak reports that it runs the VM");
     }
 
