@@ -26,6 +26,16 @@ pub(super) struct DetectionDirtySet {
 }
 
 impl Conflicts {
+    /// Returns true if the dirty set is not empty. A change that no reader sees can fill it too.
+    pub(in crate::engine) fn has_dirty(&self) -> bool {
+        let DetectionDirtySet { position: _, stale, siblings, edited_fields, mixed, replaced } = &self.dirty;
+        !(stale.is_empty()
+            && siblings.is_empty()
+            && edited_fields.is_empty()
+            && mixed.is_empty()
+            && replaced.is_empty())
+    }
+
     /// Reads the feed up to its end. Call this before [`Conflicts::detect_in_changed`].
     pub(in crate::engine) fn read_changes(&mut self, state: &mut State) {
         self.awaits_changes = state.join_stage() == Some(JoinStage::Revealed);

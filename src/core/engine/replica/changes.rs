@@ -135,7 +135,7 @@ impl Replica {
             }
         }
         self.conflicts.read_changes(&mut self.state);
-        if changed.is_empty() && !self.state.has_unchecked_leftovers() {
+        if changed.is_empty() && !self.conflicts.has_dirty() && !self.state.has_unchecked_leftovers() {
             return changed;
         }
         let mut to_check = RecheckScope::Nothing;
