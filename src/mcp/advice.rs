@@ -19,7 +19,7 @@ pub(crate) fn for_agent(mut failure: Failure) -> Failure {
     } else if said.contains("`folkmoot task create --after`") {
         instead("create_task takes `after`")
     } else {
-        said.replace(HELD_ADVICE, "to wait for it, set `wait_seconds`").replace(RESYNC, WATCH_AGAIN)
+        said.replace(HELD_ADVICE, "to wait for it, call again with `wait_seconds`").replace(RESYNC, WATCH_AGAIN)
     };
     failure.message = message;
     failure
