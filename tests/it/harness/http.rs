@@ -1,5 +1,7 @@
 //! A client of one node's API. It returns the status, the headers and the body.
 
+use std::io::Write;
+use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 use reqwest::header::HeaderMap;
@@ -23,6 +25,16 @@ pub struct Reply {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Vec<u8>,
+}
+
+/// A request whose answer nobody reads.
+pub struct Pending(TcpStream);
+
+impl Pending {
+    /// Closing the socket would not be enough. While another test starts a process, that child has a copy of it.
+    pub fn disconnect(self) {
+        self.0.shutdown(Shutdown::Both).unwrap();
+    }
 }
 
 impl Http {
@@ -162,6 +174,20 @@ impl Http {
     /// Opens an event stream.
     pub async fn open(&self, path: &str, headers: &[(&str, &str)]) -> Response {
         self.request(Method::GET, path, headers).timeout(Duration::from_secs(60)).send().await.unwrap()
+    }
+
+    /// Sends a `POST` on a connection of its own.
+    pub fn begin(&self, path: &str, body: Value) -> Pending {
+        let host = self.base.trim_start_matches("http://");
+        let body = body.to_string();
+        let mut head = format!("host: {host}\r\naccept: application/json, text/event-stream\r\n");
+        head += &format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
+        if let Some(secret) = folkmoot_system::private::secret_of(&self.base) {
+            head += &format!("authorization: Bearer {secret}\r\n");
+        }
+        let mut stream = TcpStream::connect(host).unwrap();
+        stream.write_all(format!("POST {path} HTTP/1.1\r\n{head}\r\n{body}").as_bytes()).unwrap();
+        Pending(stream)
     }
 
     /// On macOS, a request without a token has the secret of the port, as that of any client.

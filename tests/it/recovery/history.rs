@@ -1,8 +1,6 @@
 //! `history`, `--at`, `diff`, `restore` and `watch --from` on real nodes.
 
 use serde_json::{Value, json};
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 
 use crate::harness::conflict::next_millisecond;
 use crate::harness::{Cluster, Ended, Events, Http, eventually, files};
@@ -168,13 +166,9 @@ async fn large_answers_have_pages_and_a_restore_outlives_its_client() {
         let args: Vec<&str> = command.split(' ').chain([at.as_str(), "--json"]).collect();
         assert_eq!(lines(&node.cli(&args).await).len(), count, "{command}");
     }
-    let host = http.base.trim_start_matches("http://");
-    let body = json!({ "documents": "rows", "at": at }).to_string();
-    let head = format!("host: {host}\r\ncontent-type: application/json\r\ncontent-length: {}", body.len());
-    let mut stream = TcpStream::connect(host).await.unwrap();
-    stream.write_all(format!("POST /v1/restore HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
+    let restore = http.begin("/v1/restore", json!({ "documents": "rows", "at": at }));
     http.shows("/v1/docs/rows/0", |first| first["fields"]["n"] == 1).await;
-    drop(stream);
+    restore.disconnect();
     http.shows(&format!("/v1/docs/rows/{}", "9".repeat(count.ilog10() as usize)), |last| last["fields"]["n"] == 1)
         .await;
     assert_eq!(node.cli(&["history", "diff", "rows", "--from", &at]).await.ok(), "");

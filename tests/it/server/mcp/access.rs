@@ -111,10 +111,9 @@ async fn a_lock_does_not_stay_with_a_client_that_has_disconnected() {
     let http = &cluster[0].http;
     let acquire = |holder: &str| json!({ "name": "l", "holder": holder, "wait_seconds": 10 });
     let grant = call(http, "acquire_lock", acquire("ada")).await;
-    tokio::select! {
-        grant = call(http, "acquire_lock", acquire("gone")) => panic!("the lock is not free: {grant}"),
-        () = http.shows("/v1/locks/l", |lock| lock["waiting"] != json!([])) => {}
-    }
+    let gone = http.begin("/mcp", request("acquire_lock", acquire("gone")));
+    http.shows("/v1/locks/l", |lock| lock["waiting"] == json!(["gone"])).await;
+    gone.disconnect();
     call(http, "release_lock", json!({ "name": "l", "token": grant["token"] })).await;
     call(http, "acquire_lock", acquire("bob")).await;
 }
