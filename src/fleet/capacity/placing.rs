@@ -32,7 +32,8 @@ const DROPPED_AT_ONCE: usize = 64;
 /// The time after which a node gives back the unused part of an idle right. A right is idle while less than half of it
 /// is used.
 const IDLE: Duration = Duration::from_secs(60);
-/// A placement waits this long for the rights that it has recalled. The other nodes look twice a second.
+/// A placement waits this long for pending releases, and for the rights that it has recalled. The other nodes look twice
+/// a second.
 const RECALL_WAIT: Duration = Duration::from_secs(3);
 pub(super) const RECALL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -127,7 +128,7 @@ impl<H: Host> Capacities<H> {
     ) -> Result<Placed, CapacityError> {
         address(worker)?;
         check_thing(thing)?;
-        self.read_enforced(worker).await?;
+        let read = self.read_enforced(worker).await?;
         // A drained worker keeps its things. So a client can repeat a request, or change a size.
         if let Err(withheld) = admit(&self.host, worker).await
             && self.read(worker)?.placements().0.iter().all(|placed| placed.thing != thing)
@@ -140,8 +141,25 @@ impl<H: Host> Capacities<H> {
         if let Some(placed) = self.find_repeated(worker, is_same).await? {
             return Ok(placed);
         }
-        let held = self.shared_account(worker)?;
         let deadline = self.host.monotonic_now() + RECALL_WAIT;
+        let placed = self.place_anew(worker, thing, amounts, for_run, deadline).await;
+        let lacks_room = matches!(placed, Err(CapacityError::NoRoom { .. } | CapacityError::Occupied { .. }));
+        if lacks_room && self.wait_for_pending_releases(&read, deadline).await? {
+            return self.place_anew(worker, thing, amounts, for_run, deadline).await;
+        }
+        placed
+    }
+
+    /// Makes a new placement. If this replica's right is too small, it first gets a larger one.
+    async fn place_anew(
+        &self,
+        worker: &str,
+        thing: &str,
+        amounts: &Amounts,
+        for_run: bool,
+        deadline: H::Time,
+    ) -> Result<Placed, CapacityError> {
+        let held = self.shared_account(worker)?;
         for _ in 0..TRIES_MAX {
             match self.try_place(worker, &held, thing, amounts, for_run)? {
                 Some(placed) => {
@@ -162,6 +180,33 @@ impl<H: Host> Capacities<H> {
         Err(CapacityError::Contended(worker.to_owned()))
     }
 
+    /// Waits until the releases that were pending in `read` are confirmed, because the caller may count on their room.
+    /// Returns false if there were none that could be confirmed.
+    async fn wait_for_pending_releases(&self, read: &Capacity, deadline: H::Time) -> Result<bool, CapacityError> {
+        let me = self.me().to_string();
+        let has_quorum = self.host.read_replica(|replica| replica.membership().has_quorum());
+        let can_be_confirmed = |placed: &Placed| match placed.settled {
+            true => has_quorum,
+            false => placed.by == me || self.is_live_peer(&placed.by),
+        };
+        let (mut pending, _) = read.placements();
+        pending.retain(|placed| read.is_asked_to_drop(placed) && can_be_confirmed(placed));
+        if pending.is_empty() {
+            return Ok(false);
+        }
+        while self.host.monotonic_now() < deadline
+            && self.read(&read.worker)?.placements().0.iter().any(|placed| pending.contains(placed))
+        {
+            self.host.sleep(RECALL_POLL_INTERVAL).await;
+        }
+        Ok(true)
+    }
+
+    fn is_live_peer(&self, replica: &str) -> bool {
+        let Ok(id) = replica.parse::<ReplicaId>() else { return false };
+        self.host.read_replica(|here| id != here.id() && here.membership().is_live(&id))
+    }
+
     /// Asks the other replicas to give back their unused rights, if those that can answer have the `missing` amount.
     /// Returns true if they have done so before the deadline.
     async fn recall(
@@ -173,11 +218,8 @@ impl<H: Host> Capacities<H> {
         deadline: H::Time,
     ) -> Result<bool, CapacityError> {
         let read = self.read(worker)?;
-        let me = self.me();
-        let can_answer = |by: &str| {
-            by.parse().is_ok_and(|by: ReplicaId| by != me && self.host.read_replica(|it| it.membership().is_live(&by)))
-        };
-        if read.unspent_by(can_answer).get(resource) < missing || self.host.monotonic_now() >= deadline {
+        if read.unspent_by(|by| self.is_live_peer(by)).get(resource) < missing || self.host.monotonic_now() >= deadline
+        {
             return Ok(false);
         }
         let recalls = read.recalls.wrapping_add(1);

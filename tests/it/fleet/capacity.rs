@@ -247,6 +247,38 @@ async fn a_reservation_counts_if_it_follows_a_release_at_another_node_at_once() 
 }
 
 #[tokio::test]
+async fn the_room_of_a_pending_release_can_be_reserved_at_once_at_any_node() {
+    let cluster = cluster(3).await;
+    let mut clock = place(&cluster[0].http, "0", MEMORY).await.header("folkmoot-clock").to_owned();
+    // The next reservation is made at the releasing node, at the node of the last reservation, and at a third node.
+    for (round, (releasing, placing)) in [(1, 1), (2, 1), (0, 2)].into_iter().enumerate() {
+        let release = (releasing, "DELETE", round, Value::Null);
+        let place = (placing, "PUT", round + 1, json!({ "memory_mb": MEMORY }));
+        for (node, method, thing, body) in [release, place] {
+            let path = format!("/v1/capacity/ash/placements/{thing}");
+            let reply = cluster[node].http.ask(method, &path, &[("folkmoot-clock", &clock)], body).await;
+            reply.ok();
+            clock = reply.header("folkmoot-clock").to_owned();
+        }
+    }
+    until_placed(&cluster[2].http, &["3"]).await;
+}
+
+#[tokio::test]
+async fn a_vm_that_fills_its_worker_starts_again_at_once_after_a_stop_at_another_node() {
+    let cluster = cluster(3).await;
+    let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
+    a.ask("PUT", "/v1/capacity/ash", &[], json!({ "memory_mb": 100 })).await.ok();
+    create_vm(&a, "v").await;
+    let token = run_vm(&a, "v", "ash", 600_000).await;
+    cluster.agree().await;
+    stop_vm(&b, "v", token).await;
+    b.post("/v1/vms/v/run", json!({ "worker": "ash", "lease_ms": 600_000 })).await.ok();
+    cluster.agree().await;
+    until_placed(&a, &["vms/v"]).await;
+}
+
+#[tokio::test]
 async fn a_stop_counts_if_it_follows_the_start_at_another_node_at_once() {
     let cluster = cluster(3).await;
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
