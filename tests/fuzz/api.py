@@ -47,7 +47,8 @@ def main(program, *options):
         program, data = os.path.abspath(program), Path(work_dir) / "node"
         flags = ["--chaos", "--trust-loopback=off", "--log=warn", "--api=127.0.0.1:0", "--listen=/ip4/127.0.0.1/tcp/0"]
         with NodeProcess(program, data, flags) as node:
-            create = [program, "token", "create", "fuzzer", "--role", "admin", "--bearer"]
+            # One of the operations sets the node's clock up to a year ahead.
+            create = [program, "token", "create", "fuzzer", "--role", "admin", "--ttl", "never", "--bearer"]
             secret = subprocess.check_output(create + ["--api", f"unix:{data}/api.sock"], text=True).strip()
             failed = fuzz(node.api, f"Bearer {secret}", work_dir, options)
         print(data.with_suffix(".log").read_text(), end="", file=sys.stderr)
